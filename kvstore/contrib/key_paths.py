@@ -20,12 +20,16 @@ CONCURRENT_CALLS: Final = 64
 
 def segment(text: str) -> bytes:
     """Encode any text as one segment of a path. A segment is never empty and contains no slash."""
-    return text.encode(errors="surrogatepass").replace(b"%", b"%25").replace(b"/", b"%2F") or b"%"
+    if not text:
+        return b"%"
+    return text.encode(errors="surrogatepass").replace(b"%", b"%25").replace(b"/", b"%2F")
 
 
 def text_of(encoded: bytes) -> str:
     """Decode a segment."""
-    return "" if encoded == b"%" else unquote_to_bytes(encoded).decode(errors="surrogatepass")
+    if encoded == b"%":
+        return ""
+    return unquote_to_bytes(encoded).decode(errors="surrogatepass")
 
 
 def folder(*texts: str) -> bytes:
@@ -48,8 +52,9 @@ async def map_concurrently(call: Callable[[T], Awaitable[R]], items: Sequence[T]
     """
     results: list[R] = []
     for start in range(0, len(items), CONCURRENT_CALLS):
+        calls = [call(item) for item in items[start : start + CONCURRENT_CALLS]]
         # Wait for all calls even if one fails, so that no write is still under way when the caller sees the error.
-        for result in await asyncio.gather(*map(call, items[start : start + CONCURRENT_CALLS]), return_exceptions=True):
+        for result in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
             results.append(result)
@@ -71,7 +76,9 @@ class Scan:
         self._end = prefix_end(prefix)
         self._keys_only = keys_only
         self._limit_max = PAGE_KEYS_WITHOUT_VALUES if keys_only else PAGE_KEYS
-        self._limit = self._limit_max if expected is None else max(1, min(expected, self._limit_max))
+        self._limit = self._limit_max
+        if expected is not None:
+            self._limit = max(1, min(expected, self._limit_max))
         self._page: deque[KeyValue] = deque()
 
     def __aiter__(self) -> Self:

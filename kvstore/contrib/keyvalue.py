@@ -42,7 +42,7 @@ _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
 }
 
 
-def _cut(names: list[str]) -> list[str]:
+def _cut_to_default_limit(names: list[str]) -> list[str]:
     if len(names) > LIST_LIMIT:
         warn(f"only the first {LIST_LIMIT} names are returned; pass a higher `limit`")
     return names[:LIST_LIMIT]
@@ -54,7 +54,8 @@ def _library_errors(method: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, 
         try:
             return await method(*args, **kwargs)
         except tuple(_ERRORS) as error:
-            raise also_as(next(host for own, host in _ERRORS.items() if isinstance(error, own)), error) from error
+            library_class = next(_ERRORS[kind] for kind in _ERRORS if isinstance(error, kind))
+            raise also_as(library_class, error) from error
 
     return call
 
@@ -151,8 +152,9 @@ class KvstoreStore(
         values = {key: self._serialization_adapter.dump_json(entry=entry) for key, entry in entries.items()}
 
         async def put(key: str) -> None:
-            left = entries[key].ttl
-            ttl = None if left is None else max(left, _TTL_MIN_SECONDS)
+            ttl = entries[key].ttl
+            if ttl is not None:
+                ttl = max(ttl, _TTL_MIN_SECONDS)
             await self._client.put(self._key(collection, key), values[key], ttl=ttl)
 
         await map_concurrently(put, list(entries))
@@ -167,21 +169,30 @@ class KvstoreStore(
     @_library_errors
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         prefix = self._prefix + folder(collection)
-        wanted = limit or LIST_LIMIT + 1
-        scan = Scan(self._client, prefix, expected=wanted, keys_only=True)
+        count_max = limit or LIST_LIMIT + 1  # the extra key shows whether the default limit cuts the list
+        scan = Scan(self._client, prefix, expected=count_max, keys_only=True)
         keys: list[str] = []
-        while len(keys) < wanted and (kv := await anext(scan, None)):
+        while len(keys) < count_max:
+            kv = await anext(scan, None)
+            if kv is None:
+                break
             keys.append(text_of(kv.key.removeprefix(prefix)))
-        return keys if limit else _cut(keys)
+        return keys if limit else _cut_to_default_limit(keys)
 
     @_library_errors
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
         scan = Scan(self._client, self._prefix, expected=1, keys_only=True)
         names: list[str] = []
-        while len(names) < (limit or LIST_LIMIT + 1) and (kv := await anext(scan, None)):
-            names.append(text_of(kv.key.removeprefix(self._prefix).partition(b"/")[0]))
-            scan.skip(self._prefix + folder(names[-1]))
-        return names if limit else _cut(names)
+        count_max = limit or LIST_LIMIT + 1
+        while len(names) < count_max:
+            kv = await anext(scan, None)
+            if kv is None:
+                break
+            collection, _, _ = kv.key.removeprefix(self._prefix).partition(b"/")
+            name = text_of(collection)
+            names.append(name)
+            scan.skip(self._prefix + folder(name))
+        return names if limit else _cut_to_default_limit(names)
 
     @_library_errors
     async def _delete_collection(self, *, collection: str) -> bool:

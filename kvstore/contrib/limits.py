@@ -49,10 +49,24 @@ class _Counter:
     revision: int = 0
 
     @staticmethod
-    def of(key: str, found: GetResult, left: TtlResult) -> "_Counter":
-        if not found.kvs or left.ttl is None or left.ttl <= EXPIRED_TTL:
+    def of(key: str, stored: GetResult, expiry: TtlResult) -> "_Counter":
+        if not stored.kvs:
             return _Counter(key)
-        return _Counter(key, int(found.kvs[0].value), left.ttl, found.kvs[0].mod_revision)
+        if expiry.ttl is None or expiry.ttl <= EXPIRED_TTL:
+            return _Counter(key)
+        kv = stored.kvs[0]
+        return _Counter(key, int(kv.value), expiry.ttl, kv.mod_revision)
+
+
+@dataclass(frozen=True, slots=True)
+class _MovingWindow:
+    hits: Sequence[KeyValue]  # the oldest first
+    total: int = 0  # the amount of all hits, including those that have expired
+    create_revision: int = 0  # of the total's key
+
+    @property
+    def used(self) -> int:
+        return sum(int(hit.value) for hit in self.hits)
 
 
 class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
@@ -102,7 +116,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         return await self._client.increment(self._key(key, "fixed"), amount, ttl=expiry)
 
     async def get(self, key: str) -> int:
-        return (await self._counters(self._key(key, "fixed")))[0].count
+        [counter] = await self._counters(self._key(key, "fixed"))
+        return counter.count
 
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
@@ -113,35 +128,44 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
         while True:
-            found, hits = await self._moving_window(key, expiry)
-            total, created = (0, 0) if found is None else (int(found.value), found.create_revision)
-            free = limit - sum(int(kv.value) for kv in hits)
-            if amount > free or amount <= 0:
-                return amount <= free
+            window = await self._moving_window(key, expiry)
+            free = limit - window.used
+            if amount > free:
+                return False
+            if amount <= 0:
+                return True
+
+            is_same_total = txn.create_revision(total_key).equals(window.create_revision)
             hit: list[txn.AnyRequest] = [
-                txn.increment(total_key, amount, maximum=total + free),
+                txn.increment(total_key, amount, maximum=window.total + free),
                 txn.put(f"{total_key}/{time.time():.6f}/{secrets.token_hex(6)}", str(amount), ttl=expiry),
                 txn.expire(total_key, expiry),
             ]
             # OutOfBounds means that concurrent hits used up the limit. Retry, as older hits may have expired since.
             with suppress(OutOfBounds):
-                if (await self._client.txn([txn.create_revision(total_key).equals(created)], hit)).succeeded:
+                result = await self._client.txn([is_same_total], hit)
+                if result.succeeded:
                     return True
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        _, hits = await self._moving_window(key, expiry)
-        return _time_of(hits[0]) if hits else time.time(), sum(int(kv.value) for kv in hits)
+        window = await self._moving_window(key, expiry)
+        start = _time_of(window.hits[0]) if window.hits else time.time()
+        return start, window.used
 
-    async def _moving_window(self, key: str, expiry: int) -> tuple[KeyValue | None, Sequence[KeyValue]]:
-        """Return the total, if it exists, and the hits."""
-        name = self._key(key, "moving")
-        found = (await self._client.get(name, prefix=True)).kvs
-        if len(found) > 1 and _time_of(found[1]) + expiry <= time.time():
+    async def _moving_window(self, key: str, expiry: int) -> _MovingWindow:
+        total_key = self._key(key, "moving")
+        kvs = (await self._client.get(total_key, prefix=True)).kvs
+        may_have_expired_hit = len(kvs) > 1 and _time_of(kvs[1]) + expiry <= time.time()
+        if may_have_expired_hit:
             # A plain read may briefly show an expired key, but a transaction that writes never does. So read the hits
             # again, together with a write that changes nothing.
-            done = await self._client.txn(then=[txn.get(name, prefix=True), txn.expire(f"{name}/", None)])
-            found = cast(GetResult, done.responses[0]).kvs
-        return (found[0], found[1:]) if found and found[0].key == name.encode() else (None, found)
+            result = await self._client.txn(then=[txn.get(total_key, prefix=True), txn.expire(f"{total_key}/", None)])
+            kvs = cast(GetResult, result.responses[0]).kvs
+
+        if not kvs or kvs[0].key != total_key.encode():
+            return _MovingWindow(kvs)
+        total, *hits = kvs
+        return _MovingWindow(hits, int(total.value), total.create_revision)
 
     # A sliding window alternates between two counters. Each lives for two periods: first as the current counter, and
     # then as the previous one.
@@ -152,11 +176,13 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
             maximum = limit - floor(previous.count * previous.ttl / expiry)
             if current.count + amount > maximum:
                 return False
-            hit = txn.increment(current.key, amount, maximum=maximum, ttl=(previous.ttl or expiry) + expiry)
+
+            period_left = previous.ttl or expiry
+            hit = txn.increment(current.key, amount, maximum=maximum, ttl=period_left + expiry)
+            is_same_period = txn.mod_revision(previous.key).equals(previous.revision)
             with suppress(OutOfBounds):
-                if (
-                    await self._client.txn([txn.mod_revision(previous.key).equals(previous.revision)], [hit])
-                ).succeeded:
+                result = await self._client.txn([is_same_period], [hit])
+                if result.succeeded:
                     return True
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
@@ -174,8 +200,10 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
 
     async def _counters(self, *keys: str) -> list[_Counter]:
         """Read counters and their TTLs atomically."""
-        found: Any = (await self._client.txn(then=[*map(txn.get, keys), *map(txn.ttl, keys)])).responses
-        return list(map(_Counter.of, keys, found, found[len(keys) :]))
+        result = await self._client.txn(then=[*map(txn.get, keys), *map(txn.ttl, keys)])
+        values: Any = result.responses[: len(keys)]
+        ttls: Any = result.responses[len(keys) :]
+        return list(map(_Counter.of, keys, values, ttls))
 
 
 def _time_of(hit: KeyValue) -> float:
@@ -220,7 +248,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
     clear_sliding_window = _blocking(AsyncKvstoreStorage.clear_sliding_window)
 
 
-def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
+def _connect(uri: str, keywords: dict[str, Any]) -> tuple[str, Connections]:
     """Return the key prefix and the connections that a URI and options describe. Raises `ValueError`."""
     scheme, _, rest = uri.partition("://")
     location, _, query = rest.partition("?")
@@ -228,14 +256,20 @@ def _connect(uri: str, given: dict[str, Any]) -> tuple[str, Connections]:
         raise ValueError("percent-encode the characters ? and @ in the URI's password and options")
     credentials, _, hosts = location.rpartition("@")
     user, _, password = credentials.partition(":")
-    options = {"user": unquote(user), "password": unquote(password), **dict(parse_qsl(query, True)), **given}
+
+    options: dict[str, Any] = {"user": unquote(user), "password": unquote(password)}
+    options.update(parse_qsl(query, keep_blank_values=True))
+    options.update(keywords)
     if unknown := options.keys() - set(OPTIONS):
         raise ValueError(f"there is no option {min(unknown)}; the options are {', '.join(OPTIONS)}")
     hosts, _, path = hosts.partition("/")
     if path:
         raise ValueError("the URI cannot have a path; use key_prefix to separate applications")
-    if not (prefix := options.pop("key_prefix", "limits/")):
+
+    prefix = options.pop("key_prefix", "limits/")
+    if not prefix:
         raise ValueError("key_prefix cannot be empty, because a reset would delete all keys of the store")
+
     files: dict[str, Any] = {name: Path(options.pop(name)) for name in TLS_FILES if name in options}
     if scheme.lower().endswith("s"):
         options["tls"] = ChannelTls(**files)

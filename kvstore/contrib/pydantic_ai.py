@@ -31,8 +31,8 @@ log = Logger(__name__)
 _VOLATILE_TYPES: Final = (RunContext, durable.ModelRequestContextProjection, SystemPromptPart)
 _VOLATILE_FIELDS: Final = ("timestamp", "duration", "run_id", "conversation_id", "tool_call_id", "instructions")
 
-_agent_runs: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()  # their keys, by `run_id`
-_context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")  # that of the unit being called
+_agent_runs: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()  # each key by its `run_id`
+_context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")  # of the step being called
 
 
 class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
@@ -55,12 +55,14 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
 
     def __init__(self, *, steps: workflows.StepOptions | None = None, **options: Any) -> None:
         super().__init__(**options)
-        longest = duration_ms("backoff_max", (steps or {}).get("backoff_max") or BACKOFF_MAX_MS / 1000) / 1000
+        steps = steps or {}
+        backoff_max = steps.get("backoff_max") or BACKOFF_MAX_MS / 1000
+        longest = duration_ms("backoff_max", backoff_max) / 1000
         defaults = workflows.StepOptions(
             retry_if=lambda error: not durable.is_non_retryable(error),
             retry_after=partial(durable.model_error_retry_after, maximum=longest),
         )
-        self._step = workflows.step.using(**defaults | (steps or {}))
+        self._step = workflows.step.using(**defaults | steps)
 
     @property
     def in_durable_context(self) -> bool:
@@ -120,32 +122,48 @@ class _Identity(durable.CacheIdentity[Any]):
     def project(self, params: Any) -> tuple[object, ...]:
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         _context.set(ctx)
-        run = _agent_runs.get(current_run(), {}).get(ctx.run_id) or _begin(ctx)
-        calls = [part for one in ctx.messages for part in one.parts if isinstance(part, ToolCallPart | ToolReturnPart)]
+        known_keys = _agent_runs.get(current_run(), {})
+        run_key = known_keys.get(ctx.run_id) or _begin(ctx)
+
+        parts = [part for message in ctx.messages for part in message.parts]
+        calls = [part for part in parts if isinstance(part, ToolCallPart | ToolReturnPart)]
         # The arguments of a model request or a tool call follow from the rest, but validation fills in defaults.
-        has_arguments = self._operation.config_role in ("capability", "event")
-        arguments = self._operation.cache_identity.project(params) if has_arguments else ()
-        return run, ctx.run_step, ctx.tool_name, ctx.tool_call_id, _data([calls, arguments], ctx.run_id)
+        arguments: object = ()
+        if self._operation.config_role in ("capability", "event"):
+            arguments = self._operation.cache_identity.project(params)
+        return run_key, ctx.run_step, ctx.tool_name, ctx.tool_call_id, _data([calls, arguments], ctx.run_id)
 
 
 def _begin(ctx: RunContext[Any]) -> str:
     """Give an agent run its key. Its `run_id` is no part of that, because new code may add a run before it."""
-    inputs = _data([ctx.agent and ctx.agent.name, ctx.prompt, ctx.messages, ctx.deps, ctx.user_id], ctx.run_id)
-    key = _agent_runs.setdefault(current_run(), {})[ctx.run_id] = current_run().key("agent run", inputs)
+    run = current_run()
+    agent_name = ctx.agent.name if ctx.agent else None
+    inputs = _data([agent_name, ctx.prompt, ctx.messages, ctx.deps, ctx.user_id], ctx.run_id)
+    key = run.key("agent run", inputs)
+    _agent_runs.setdefault(run, {})[ctx.run_id] = key
     return key
 
 
 def _state(deps: Any) -> Any:
     """Return the data in `deps`. An ordinary object's data is in its public attributes, unless it is a connection."""
-    if (data := _data(deps, None)) is not None or hasattr(deps, "close") or hasattr(deps, "aclose"):
+    data = _data(deps, None)
+    if data is not None:
         return data
-    return _data({name: one for name, one in getattr(deps, "__dict__", {}).items() if not name.startswith("_")}, None)
+    if hasattr(deps, "close") or hasattr(deps, "aclose"):
+        return None
+    attributes = getattr(deps, "__dict__", {})
+    public = {name: value for name, value in attributes.items() if not name.startswith("_")}
+    return _data(public, None)
 
 
 def _data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:
-    """Return the part of a value that is data, and is the same in every replay."""
-    if isinstance(value, _VOLATILE_TYPES) or id(value) in path or (isinstance(value, str) and value == run_id):
+    """Return the part of a value that is data, and is the same in every replay.
+
+    path: the ids of the enclosing values, by which a cycle is detected.
+    """
+    if _is_volatile(value, run_id) or id(value) in path:
         return None
+
     path = (*path, id(value))
     if isinstance(value, ModelRequest | ModelResponse):
         value = list(value.parts)
@@ -156,13 +174,31 @@ def _data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:
     if isinstance(value, Mapping):
         return {digest(_data(key, run_id, path)): _data(item, run_id, path) for key, item in value.items()}
     if is_dataclass(type(value)):
-        kept = [one for one in fields(value) if one.compare]
-        if type(value).__module__.startswith("pydantic_ai."):
-            kept = [one for one in kept if one.name not in _VOLATILE_FIELDS and not one.name.startswith("_")]
-        found = [(one, _data(getattr(value, one.name, None), run_id, path)) for one in kept]
-        # Without the defaults, a new release of the class may add fields.
-        return {one.name: item for one, item in found if item not in ([], {}, _data(one.default, run_id, path))}
+        return _dataclass_data(value, run_id, path)
     try:
         return digest(value)
     except TypeError:
         return None  # such as a connection or a secret
+
+
+def _is_volatile(value: object, run_id: str | None) -> bool:
+    if isinstance(value, str):
+        return value == run_id
+    return isinstance(value, _VOLATILE_TYPES)
+
+
+def _dataclass_data(value: Any, run_id: str | None, path: tuple[int, ...]) -> dict[str, Any]:
+    """Leave out the fields that are empty or have their default, so that a new release of the class may add fields."""
+    is_from_library = type(value).__module__.startswith("pydantic_ai.")
+    data = {}
+    for field in fields(value):
+        if not field.compare:
+            continue
+        may_differ = field.name in _VOLATILE_FIELDS or field.name.startswith("_")
+        if is_from_library and may_differ:
+            continue
+        item = _data(getattr(value, field.name, None), run_id, path)
+        default = _data(field.default, run_id, path)
+        if item not in ([], {}, default):
+            data[field.name] = item
+    return data

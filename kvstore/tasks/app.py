@@ -20,12 +20,11 @@ from kvstore.common.client_urls import default_endpoints
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
-from kvstore.tasks.defaults import Defaults
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
-from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_function
+from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_argument, take_function
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
-from kvstore.tasks.options import TaskOptions, task_template
+from kvstore.tasks.options import TaskOptions, checked_flag, task_template
 from kvstore.tasks.workflows.function import WorkflowFunction
 
 # Programs also import Handle and the exceptions from here.
@@ -95,12 +94,14 @@ class App:
         if not isinstance(name, str):
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
-        self._strict_workflows = _checked_flag("strict_workflows", strict_workflows)
-        self._defaults = Defaults(task_defaults or {})
+        self._strict_workflows = checked_flag("strict_workflows", strict_workflows)
+        self.task_defaults = task_defaults or {}
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
         self.endpoints = default_endpoints() if endpoints is None else endpoints
-        if isinstance(timeout := options.get("timeout"), timedelta):
+
+        timeout = options.get("timeout")
+        if isinstance(timeout, timedelta):
             options["timeout"] = timeout.total_seconds()
         if unknown := options.keys() - inspect.signature(Client).parameters.keys():
             raise InvalidOption(f"App has no option {min(unknown)}")
@@ -118,15 +119,12 @@ class App:
 
     @property
     def task_defaults(self) -> TaskOptions:
-        """The default options. A new value applies to functions registered later, with a warning if it misses one."""
-        return cast(TaskOptions, self._defaults)
+        """The default options. A new value applies only to the functions that are registered later."""
+        return self._defaults
 
     @task_defaults.setter
     def task_defaults(self, options: TaskOptions) -> None:
-        changed = Defaults({option: value for option, value in self._defaults.items() if option in options})
-        changed.registered = self._defaults.registered
-        changed.update(options)
-        self._defaults = changed
+        self._defaults = cast(TaskOptions, dict(options))
 
     @property
     def client(self) -> Client:
@@ -189,7 +187,7 @@ class App:
         strict: a cancellation is asyncio's, and changed code stops the runs that have passed the change, unless it is
             behind `patched`. The default is the app's `strict_workflows`.
         """
-        strict = self._strict_workflows if strict is None else _checked_flag("strict", strict)
+        strict = self._strict_workflows if strict is None else checked_flag("strict", strict)
         return self._register(partial(WorkflowFunction, strict=strict), function, name, isolated, options)
 
     def _register(
@@ -200,7 +198,6 @@ class App:
         isolated: bool,
         options: TaskOptions,
     ) -> Any:
-        own = options
         options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
@@ -210,14 +207,13 @@ class App:
                 raise InvalidOption(f"{function!r:.200} has no name; give the task one with name=")
             if options.get("id"):
                 raise InvalidOption("id would make every call the same task; give it to using() instead")
-            made: TaskFunction[..., Any] = kind(
+            registered: TaskFunction[..., Any] = kind(
                 function, name or function.__qualname__, isolated=isolated, options=options, app=self
             )
-            if made.name in self.functions:
-                raise InvalidOption(f"a task named {made.name} is already registered; pass a different name=")
-            self.functions[made.name] = made
-            self._defaults.registered[made.name] = own
-            return made
+            if registered.name in self.functions:
+                raise InvalidOption(f"a task named {registered.name} is already registered; pass a different name=")
+            self.functions[registered.name] = registered
+            return registered
 
         return register if function is None else register(function)
 
@@ -260,11 +256,14 @@ class App:
         self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
-        function = given_function(function, kwargs)
+        function = take_function(function, kwargs)
         task = function.task(*args, **kwargs)
         submitted = await self.client.tasks.submit([task])
         handle = self._handle(submitted.ids[0], task, function)
-        handle.duplicate = bool(submitted.duplicates) and not (submitted.repeated and is_generated(task.id))
+        if submitted.duplicates:
+            # If a generated id already exists, an earlier try of this call has created the task.
+            is_own_repeat = submitted.repeated and is_generated(task.id)
+            handle.duplicate = not is_own_repeat
         return handle
 
     async def submit_group(
@@ -286,8 +285,8 @@ class App:
         The group is submitted whole or not at all, even if this program dies during the call. A task keeps an id that
         was given with `using`.
         """
-        tasks = given("tasks", tasks, kwargs)
-        function = given_function(function, kwargs)
+        tasks = take_argument("tasks", tasks, kwargs)
+        function = take_function(function, kwargs)
         last = function.task(*args, **kwargs)
         members = enroll(tasks, last)
         id_, duplicate = await self.client.tasks._submit_group(members, last, GROUP_TASKS, None)
@@ -297,7 +296,8 @@ class App:
 
     def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
         # If the unique key was already taken, `id_` refers to the existing task, whose result type may differ.
-        handle: Handle[R] = Handle(self, id_, function.decode_result if id_.endswith(task.id) else None)
+        decode = function.decode_result if id_.endswith(task.id) else None
+        handle: Handle[R] = Handle(self, id_, decode)
         handle._is_exact = True
         return handle
 
@@ -338,7 +338,9 @@ class App:
         calls = self.client.tasks
         for name, (task, when) in self._schedules.items():
             await calls.set_schedule(name, task, owner=self.name, **when)
-        obsolete = [one.name for one in await calls.schedules(owner=self.name) if one.name not in self._schedules]
+
+        stored = await calls.schedules(owner=self.name)
+        obsolete = [schedule.name for schedule in stored if schedule.name not in self._schedules]
         for name in obsolete:
             with suppress(NotFound):  # another worker has deleted the schedule
                 await calls.delete_schedule(name, owner=self.name)
@@ -357,7 +359,9 @@ class App:
     def decode_result(self, name: str, data: bytes) -> Any:
         """Decode the result of the task `name`, as plain JSON if the app has no such function."""
         function = self.functions.get(name)
-        return function.decode_result(data) if function else json.loads(data or b"null")
+        if function is None:
+            return json.loads(data or b"null")
+        return function.decode_result(data)
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Transaction]:
@@ -369,17 +373,10 @@ class App:
 
         Afterwards, `succeeded` says whether it has committed. It does not if the block raises an exception, if a
         condition is false, if all its tasks exist already, or if it has writes and a task's unique key is taken.
-        If nobody looks at the outcome of such a transaction, a warning is logged.
         """
         change = Transaction(self, self.client._calls.limits)
         yield change
         await change._commit(self.client)
-
-
-def _checked_flag(option: str, value: object) -> bool:
-    if not isinstance(value, bool):
-        raise InvalidOption(f"{option} must be True or False, not {value!r:.200}")
-    return value
 
 
 class TaskDecorator(Protocol):

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack
+from typing import Any, Final, ParamSpec, TypeVar, Unpack
 
 from kvstore.client import txn as ops
 from kvstore.client.blocking import loop_thread
@@ -13,25 +13,31 @@ from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
-from kvstore.client.logs import Logger, caller, log_once, warn
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
-from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
-from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
+from kvstore.common.transactions import TASKS_MAX, AnyTxn
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import FailedTask
-from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
+from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
+from kvstore.tasks.merging import (
+    Write,
+    check_movable,
+    check_outside,
+    check_replaceable,
+    may_write,
+    must_follow,
+    sum_increments,
+    uses_key,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
-
-log = Logger(__name__)
 
 OUTAGE_SECONDS: Final = 1.0  # a read that takes longer counts as an outage
 RETRY_SECONDS: Final = 0.5
@@ -54,14 +60,14 @@ class Change:
         self._app = app
         self._limits = limits
         self._bytes = 0
-        self._writes: dict[bytes, _Write] = {}  # by key
+        self._writes: dict[bytes, Write] = {}  # by key
         self._increment_options: dict[bytes, object] = {}  # by key: the bounds and the TTL as the caller gave them
         self._ranges: list[DeleteRangeRequest] = []
         self._reads: dict[bytes, tuple[bytes | None, int]] = {}  # by key: its value and its mod revision
 
     def when(self, *compares: Compare) -> None:
         """Commit only if these comparisons, built with `kvstore.client.txn`, are true at commit time."""
-        self._grow(sum(one.ByteSize() for one in compares), compares=len(compares))
+        self._grow(sum(compare.ByteSize() for compare in compares), compares=len(compares))
         self.compares += compares
 
     def put(
@@ -77,8 +83,10 @@ class Change:
         put = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
         earlier = self._writes.get(put.key)
         keeps_stored_ttl = isinstance(earlier, KeysPutRequest) and earlier.keep_ttl
-        if put.ignore_value or put.ignore_lease or (keep_ttl and not keeps_stored_ttl):
+        needs_stored_ttl = keep_ttl and not keeps_stored_ttl
+        if put.ignore_value or put.ignore_lease or needs_stored_ttl:
             self._check_unwritten(put.key)
+
         expires = self._write(put)
         if not keep_ttl:
             # This put replaced an earlier write in place, so it runs before `expire` operations that were added
@@ -91,7 +99,7 @@ class Change:
         delete = ops.delete(key, range_end, **options)
         if delete.range_end:
             for write in self._writes.values():
-                _check_outside(delete, write)
+                check_outside(delete, write)
             self._append(delete)
             self._ranges.append(delete)
         else:
@@ -114,7 +122,7 @@ class Change:
         earlier = self._writes.get(increment.key)
         options = (minimum, maximum, increment.ttl_ms)
         if isinstance(earlier, IncrementRequest) and self._increment_options[increment.key] == options:
-            increment = _sum(earlier, increment)
+            increment = sum_increments(earlier, increment)
         else:
             self._check_unwritten(increment.key)
         self._write(increment)
@@ -141,15 +149,11 @@ class Change:
         then: Sequence[ops.AnyRequest] = (),
         otherwise: Sequence[ops.AnyRequest] = (),
     ) -> None:
-        """Add a nested transaction. Its comparisons choose its branch, and do not prevent the commit."""
-        nested = ops.txn(when, then, otherwise)
-        for compare in nested.compare:
-            if compare.target != Compare.VALUE:
-                continue  # a version or a revision rightly asks whether the key existed, or has changed
-            is_written = any(_uses(compare, key) for key in self._writes)
-            if is_written or any(_uses(delete, compare.key) for delete in self._ranges):
-                warn("a nested `txn` compares the stored key, which an earlier step changes; add it first or use `get`")
-        self._append(nested)
+        """Add a nested transaction. Its comparisons choose its branch, and do not prevent the commit.
+
+        They see the stored keys, and not the writes that were added earlier.
+        """
+        self._append(ops.txn(when, then, otherwise))
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task and return its id.
@@ -157,10 +161,12 @@ class Change:
         If a task or a step stores that id, and the unique key turns out to be taken, the id leads to the task that
         has the key. After `App.transaction`, `ids` has the id of that task.
         """
-        task = given_function(function, kwargs).task(*args, **kwargs)
-        for earlier in self.tasks if task.unique_key else ():
-            if (earlier.queue or "default", earlier.unique_key) == (task.queue or "default", task.unique_key):
-                return earlier.id
+        task = take_function(function, kwargs).task(*args, **kwargs)
+        if task.unique_key:
+            for earlier in self.tasks:
+                if _unique_name(earlier) == _unique_name(task):
+                    return earlier.id
+
         if not is_generated(task.id) and any(earlier.id == task.id for earlier in self.tasks):
             raise InvalidOption(f"the transaction already has a task with the id {task.id}")
         if len(self.tasks) >= TASKS_MAX:
@@ -177,41 +183,56 @@ class Change:
         self._grow(operation.ByteSize(), operations=1)
         self.operations.append(operation)
 
-    def _write(self, write: _Write) -> list[ExpireRequest]:
+    def _write(self, write: Write) -> list[ExpireRequest]:
         """Add a write, or replace an earlier write of its key. Return the `expire` operations that then follow it."""
         for delete in self._ranges:
-            _check_outside(delete, write)
+            check_outside(delete, write)
+
         earlier = self._writes.get(write.key)
-        expires = []
-        # A program may have removed the earlier write from `operations`.
-        position = (
-            None if earlier is None else next((at for at, one in enumerate(self.operations) if one is earlier), None)
-        )
-        if earlier is None or position is None:
+        position = None if earlier is None else self._position_of(earlier)
+        if position is None:
             self._append(write)
+            expires = []
         else:
-            between = [one for one in self.operations[position + 1 :] if _uses(one, write.key)]
-            # If the only operations on this key since the earlier write are range deletes, put the write after them.
-            moves = bool(between) and all(isinstance(one, DeleteRangeRequest) for one in between)
-            moves = moves and not isinstance(write, IncrementRequest)
-            _check_replaceable(earlier, [] if moves else between, write)
-            if not isinstance(write, IncrementRequest):
-                write.prev_kv |= getattr(earlier, "prev_kv", False)
-            self._grow(write.ByteSize() - earlier.ByteSize())
-            del self.operations[position]
-            self.operations.insert(len(self.operations) if moves else position, write)
-            expires = [one for one in between if isinstance(one, ExpireRequest)]
+            expires = self._replace(position, write)
         self._writes[write.key] = write
         return expires
 
+    def _position_of(self, write: Write) -> int | None:
+        """Return the write's index in `operations`, or None if the program has removed it from there."""
+        for position, operation in enumerate(self.operations):
+            if operation is write:
+                return position
+        return None
+
+    def _replace(self, position: int, write: Write) -> list[ExpireRequest]:
+        earlier = self._writes[write.key]
+        between = [operation for operation in self.operations[position + 1 :] if uses_key(operation, write.key)]
+        goes_last = must_follow(write, between)
+        check_replaceable(earlier, write)
+        if not goes_last:
+            check_movable(earlier, between, write)
+
+        if not isinstance(write, IncrementRequest) and getattr(earlier, "prev_kv", False):
+            write.prev_kv = True
+        self._grow(write.ByteSize() - earlier.ByteSize())
+        if goes_last:
+            del self.operations[position]
+            self.operations.append(write)
+        else:
+            self.operations[position] = write
+        return [operation for operation in between if isinstance(operation, ExpireRequest)]
+
     def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
-        count = max(len(self.operations) + operations, len(self.compares) + len(self._reads) + compares)
-        if 0 < self._limits.txn_ops < count:
+        """Account for an addition, or raise RequestTooLarge. A limit of 0 is unknown, and is not checked."""
+        operation_count = len(self.operations) + operations
+        condition_count = len(self.compares) + len(self._reads) + compares
+        if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
             raise RequestTooLarge(
                 f"a transaction can have {self._limits.txn_ops} operations, and as many conditions and checked reads "
                 "(--max-txn-ops)"
             )
-        if 0 < self._limits.request_bytes < self._bytes + size:
+        if self._limits.request_bytes and self._bytes + size > self._limits.request_bytes:
             raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
         self._bytes += size
 
@@ -227,16 +248,23 @@ class Change:
 
     async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Like `get`, for coroutines."""
-        wanted = to_bytes(key)
-        if written := self._written(wanted):
-            return written[0]
-        if check and wanted in self._reads:
-            return self._incremented(wanted, self._reads[wanted][0])
-        if check and (self.operations or self.tasks):
-            self._grow(len(wanted), compares=1)
-        found = await self._read(lambda client: client.get(wanted))
-        read = (found.value, found.kvs[0].mod_revision if found.kvs else 0)
-        return self._incremented(wanted, (self._reads.setdefault(wanted, read) if check else read)[0])
+        name = to_bytes(key)
+        is_written, value = self._written(name)
+        if is_written:
+            return value
+        if check and name in self._reads:
+            value, _ = self._reads[name]
+            return self._incremented(name, value)
+
+        has_effects = self.operations or self.tasks
+        if check and has_effects:
+            self._grow(len(name), compares=1)
+        stored = await self._read(lambda client: client.get(name))
+        value = stored.value
+        if check:
+            revision = stored.kvs[0].mod_revision if stored.kvs else 0
+            value, _ = self._reads.setdefault(name, (value, revision))  # a concurrent read may have come first
+        return self._incremented(name, value)
 
     def ttl(self, key: Bytes) -> float | None:
         """Return the seconds until the stored key expires, as `Client.ttl` does. Unlike `get`, it adds no condition."""
@@ -244,101 +272,58 @@ class Change:
 
     async def attl(self, key: Bytes) -> float | None:
         """Like `ttl`, for coroutines."""
-        wanted = to_bytes(key)
-        nested = [op for one in self.operations if isinstance(one, AnyTxn) for op in all_ops(one)]
-        steps = [*self.operations, *(getattr(op, op.WhichOneof("request") or "") for op in nested)]
-        stored = await self._read(lambda client: client.ttl(key))
-        if any(_replaces_ttl(one, stored) and _uses(one, wanted) for one in steps):
-            warn("`ttl` returns the stored TTL, which an earlier step of the transaction may replace; read it first")
-        return stored
+        name = to_bytes(key)
+        return await self._read(lambda client: client.ttl(name))
 
     async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
         if self._app is None:
             raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
         return await call(self._app.client)
 
-    def _written(self, key: bytes) -> list[bytes | None]:
-        """Return `[value]` if this transaction's own writes determine the key's value, and `[]` if they do not."""
-        is_counter = False  # whether a later operation increments the key
-        for one in reversed(self.operations):
-            is_counter |= isinstance(one, IncrementRequest) and one.key == key
-            if isinstance(one, AnyPut) and one.key == key and not one.ignore_value:
-                return [one.value]
-            if isinstance(one, DeleteRangeRequest) and _uses(one, key):
-                return [self._incremented(key, None) if is_counter else None]
-            for op in all_ops(one) if isinstance(one, AnyTxn) else ():
-                is_incremented = isinstance(op, KeysOp) and op.request_increment.key == key
-                if op.request_put.key == key or is_incremented or _uses(op.request_delete_range, key):
+    def _written(self, key: bytes) -> tuple[bool, bytes | None]:
+        """Return whether this transaction's own writes determine the key's value, and that value."""
+        is_incremented_later = False
+        for operation in reversed(self.operations):
+            match operation:
+                case IncrementRequest() if operation.key == key:
+                    is_incremented_later = True
+                case PutRequest() | KeysPutRequest() if operation.key == key and not operation.ignore_value:
+                    return True, operation.value
+                case DeleteRangeRequest() if uses_key(operation, key):
+                    value = self._incremented(key, None) if is_incremented_later else None
+                    return True, value
+                case TxnRequest() | KeysTxnRequest() if may_write(operation, key):
                     raise InvalidOption(f"cannot read {key!r:.200}, because a nested transaction may write it")
-        return []
+        return False, None
 
     def _incremented(self, key: bytes, stored: bytes | None) -> bytes | None:
+        """Return the value after this transaction's increment of the key, if it has one."""
         increment = self._writes.get(key)
+        if not isinstance(increment, IncrementRequest):
+            return stored
         try:
-            return b"%d" % (int(stored or 0) + increment.by) if isinstance(increment, IncrementRequest) else stored
+            return b"%d" % (int(stored or 0) + increment.by)
         except ValueError:
             raise NotANumber(f"the value of {key!r:.200} is not a decimal integer") from None
 
     def _conditions(self) -> list[Compare]:
         """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""
-        reads = self._reads.items() if self.operations or self.tasks else ()
-        return [*self.compares, *[ops.mod_revision(key).equals(revision) for key, (_, revision) in reads]]
+        conditions = [*self.compares]
+        if self.operations or self.tasks:
+            for key, (_, revision) in self._reads.items():
+                conditions.append(ops.mod_revision(key).equals(revision))
+        return conditions
 
     def request(self) -> AnyTxn | None:
         """Return the transaction, or None if there are no conditions or writes."""
         conditions = self._conditions()
-        return ops.txn(conditions, self.operations) if conditions or self.operations else None
+        if not conditions and not self.operations:
+            return None
+        return ops.txn(conditions, self.operations)
 
 
-def _uses(operation: Any, key: bytes) -> bool:
-    """Return whether an operation, or one that is nested in it, may read or write the key."""
-    if isinstance(operation, AnyTxn):
-        return any(_uses(getattr(op, op.WhichOneof("request") or ""), key) for op in all_ops(operation))
-    if isinstance(operation, SignalRequest):
-        return False
-    end = getattr(operation, "range_end", b"")
-    return bool(operation.key == key or (operation.key < key and (key < end or end == b"\0")))
-
-
-def _replaces_ttl(step: object, stored: float | None) -> bool:
-    if isinstance(step, IncrementRequest):
-        return stored is None and step.ttl_ms > 0
-    return isinstance(step, AnyPut | DeleteRangeRequest | ExpireRequest) and not getattr(step, "keep_ttl", False)
-
-
-def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later: _Write) -> None:
-    """Raise InvalidOption unless replacing `earlier` with `later` has the same effect as running both.
-
-    between: the operations on the same key that were added between the two writes.
-    """
-    if isinstance(earlier, IncrementRequest):  # an increment, even without bounds, requires a numeric value
-        loses_something = not isinstance(later, IncrementRequest)
-    else:  # `ignore_value` and `ignore_lease` require that the key exists
-        loses_something = isinstance(earlier, AnyPut) and (earlier.ignore_value or earlier.ignore_lease)
-    if loses_something:
-        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
-    # Merging moves `later` before the operations in `between`. That is safe only if they are all `expire` operations,
-    # and both writes are deletes or neither is.
-    keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
-    if not all(isinstance(one, ExpireRequest) and keeps_existence for one in between):
-        raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
-
-
-def _sum(first: IncrementRequest, second: IncrementRequest) -> IncrementRequest:
-    """Merge two increments. The bounds are narrowed, so that they also hold for the value between the increments."""
-    minimum = max(first.minimum + second.by, second.minimum) if second.HasField("minimum") else None
-    maximum = min(first.maximum + second.by, second.maximum) if second.HasField("maximum") else None
-    if minimum is not None and maximum is not None and minimum > maximum:
-        raise InvalidOption(f"no value of {first.key!r:.200} would stay within the bounds of all its increments")
-    merged = ops.increment(first.key, first.by + second.by, minimum=minimum, maximum=maximum)
-    merged.ttl_ms = first.ttl_ms
-    return merged
-
-
-def _check_outside(delete: DeleteRangeRequest, write: _Write) -> None:
-    """Refuse a write inside a deleted range. As in etcd, a range with an open end is exempt."""
-    if isinstance(write, AnyPut | IncrementRequest) and delete.key <= write.key < delete.range_end:
-        raise InvalidOption(f"a transaction cannot write {write.key!r:.200} and delete a range that contains it")
+def _unique_name(task: Task) -> tuple[str, str]:
+    return task.queue or "default", task.unique_key
 
 
 def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:
@@ -357,33 +342,34 @@ class Transaction(Change):
     # The ids (from `submit`) of tasks skipped because their id or unique key was taken
     duplicates: tuple[str, ...] = ()
     result: TxnResult | None = None  # `result.responses` has one result for each operation, such as a new count
-    _is_lost = False  # a condition or a duplicate task has prevented the commit, and the program has not looked
-
-    if not TYPE_CHECKING:  # a type checker would then accept any attribute
-
-        def __getattribute__(self, name: str) -> Any:
-            if name in ("succeeded", "ids", "duplicates", "result"):
-                self._is_lost = False
-            return super().__getattribute__(name)
-
-    def __del__(self) -> None:
-        if self._is_lost:
-            cause = "a duplicate task" if self.duplicates else "a failed condition"
-            log_once(log, f"a transaction did not commit because of {cause}; check `succeeded`", at=self._line)
 
     async def _commit(self, client: Client) -> None:
-        self._line = "{}:{}".format(*caller())
         if not self.tasks:
             self.result = await client.txn(self._conditions(), self.operations)
-            self.succeeded, self._is_lost = self.result.succeeded, not self.result.succeeded
+            self.succeeded = self.result.succeeded
             return
+
         submitted = await client.tasks.submit(self.tasks, self.request())
-        self.ids, self.result = submitted.ids, submitted.txn
+        self.ids = submitted.ids
+        self.result = submitted.txn
         # If a generated id already exists, an earlier try of this call created the task. That is not a duplicate.
-        if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
+        is_own_repeat = submitted.repeated and any(is_generated(task.id) for task in self.tasks)
+        if not is_own_repeat:
             self.duplicates = submitted.duplicates
-        self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded
-        self._is_lost = not self.succeeded and bool(self.operations or not self.ids)
+
+        if self.result is None:
+            self.succeeded = len(self.duplicates) < len(self.tasks)
+        else:
+            self.succeeded = self.result.succeeded
+
+
+def do_nothing() -> None:
+    """The default of a callback."""
+
+
+def never() -> bool:
+    """The default of a predicate."""
+    return False
 
 
 class Attempt(Change):
@@ -416,11 +402,11 @@ class Attempt(Change):
         self.is_cancelled = False  # the attempt was stopped; a function in a thread can poll this
         self._report_progress = tell
         self._on_outage = on_outage
-        self._on_append: Callable[[], object] = bool
+        self._on_append: Callable[[], object] = do_nothing  # called after each new entry of a workflow's journal
         self._failure: Failure | None = None  # set by a workflow: what to report in place of the function's outcome
         self._received_signals: int | None = None  # set by a workflow that has returned
         self._payload = b""
-        self._is_stopping: Callable[[], bool] = bool  # whether the worker is stopping
+        self._is_stopping: Callable[[], bool] = never  # whether the worker is stopping
         self._run_cache: Any = None  # the worker's `RunCache`
 
     @cached_property

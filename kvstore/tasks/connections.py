@@ -35,7 +35,7 @@ class _LoopClient(Client):
 
     def __init__(self, endpoints: str | Sequence[str], options: Mapping[str, Any]) -> None:
         super().__init__(endpoints, **options)
-        self.given_endpoints = endpoints
+        self.configured_endpoints = endpoints
         self.blocks = 0  # the number of `async with` blocks that use the client
         # An event loop has no shutdown hooks, but it closes its asynchronous generators at shutdown. So start a
         # generator whose cleanup closes this client.
@@ -72,7 +72,8 @@ class Connections:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             return Client(self._endpoints(), **self._options)
-        if (borrow := getattr(loop, "borrow", None)) is not None:  # the loop of a workflow run has no sockets
+        borrow = getattr(loop, "borrow", None)
+        if borrow is not None:  # the loop of a workflow run has no sockets
             return cast(Client, borrow(self._loop_client))
         return self._loop_client(loop)
 
@@ -92,12 +93,16 @@ class Connections:
         key = (os.getpid(), running or asyncio.get_running_loop())
         endpoints = self._endpoints()
         client = self._clients.get(key)
-        if client is None or client.given_endpoints != endpoints:
-            for pid, loop in self._clients.copy():  # other threads may change the dictionary
-                if pid == key[0] and loop.is_closed():
-                    self._clients.pop((pid, loop), None)
-            client = self._clients[key] = _LoopClient(endpoints, self._options)
+        if client is None or client.configured_endpoints != endpoints:
+            self._drop_clients_of_closed_loops()
+            client = _LoopClient(endpoints, self._options)
+            self._clients[key] = client
         return client
+
+    def _drop_clients_of_closed_loops(self) -> None:
+        for pid, loop in self._clients.copy():  # other threads may change the dictionary
+            if pid == os.getpid() and loop.is_closed():
+                self._clients.pop((pid, loop), None)
 
 
 def _key() -> tuple[int, asyncio.AbstractEventLoop]:

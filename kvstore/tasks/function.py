@@ -16,7 +16,7 @@ from kvstore.tasks.signature import Signature, dump_arguments
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
-BY_KEYWORD: Final[Any] = None  # default value that makes `given` look the argument up in `kwargs`
+BY_KEYWORD: Final[Any] = None  # default value that makes `take_argument` look the argument up in `kwargs`
 
 
 class TaskFunction(Generic[P, R]):
@@ -69,10 +69,10 @@ class TaskFunction(Generic[P, R]):
 
     def using(self, **options: Unpack[TaskOptions]) -> "TaskFunction[P, R]":
         """Return a copy with other options, as in `app.submit(thumbnail.using(delay=60), "cat.png")`."""
-        made = copy(self)
-        made._options = {**self._options, **options}
-        made._template = made._new_template()
-        return made
+        variant = copy(self)
+        variant._options = {**self._options, **options}
+        variant._template = variant._new_template()
+        return variant
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Task:
         """Build a task without submitting it, for groups, schedules and the `tasks` argument of `done`."""
@@ -96,11 +96,12 @@ class TaskFunction(Generic[P, R]):
 def make_task(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: TaskOptions) -> Task:
     """Build a task that calls the function registered under `name`, with arguments that are JSON data."""
     task = task_template(name, options)
-    task.id, task.payload = task.id or new_id(), dump_arguments(name, args, kwargs)
+    task.id = task.id or new_id()
+    task.payload = dump_arguments(name, args, kwargs)
     return task
 
 
-def given(name: str, value: Any, kwargs: Any) -> Any:
+def take_argument(name: str, value: Any, kwargs: Any) -> Any:
     """Return the argument `name` of a method such as `submit`, taking it out of `kwargs` if it was passed by keyword.
 
     These methods declare their own arguments as positional-only, so that a task may have parameters of the same names.
@@ -108,9 +109,9 @@ def given(name: str, value: Any, kwargs: Any) -> Any:
     return kwargs.pop(name, None) if value is BY_KEYWORD else value
 
 
-def given_function(function: "TaskFunction[P, R]", kwargs: Any) -> "TaskFunction[P, R]":
-    """Like `given`, for the task function. Raises `InvalidOption` if it is anything else."""
-    found = given("function", function, kwargs)
-    if not isinstance(found, TaskFunction):
-        raise InvalidOption(f"expected a function that is registered with @app.task, not {found!r:.200}")
-    return found
+def take_function(function: "TaskFunction[P, R]", kwargs: Any) -> "TaskFunction[P, R]":
+    """Like `take_argument`, for the task function. Raises `InvalidOption` if it is anything else."""
+    argument = take_argument("function", function, kwargs)
+    if not isinstance(argument, TaskFunction):
+        raise InvalidOption(f"expected a function that is registered with @app.task, not {argument!r:.200}")
+    return argument

@@ -45,9 +45,7 @@ class Handle(Generic[R]):
         Raises `TaskFailed`, `TaskCancelled` or `TimeoutError`, which does not affect the task. Raises `NotFound` if the
         task finished longer ago than its `keep`. With a timeout of 0, it checks once without waiting.
         """
-        if isinstance(timeout, int | float):  # a caller may compute a negative timeout from a deadline
-            timeout = None if timeout == inf else max(timeout, 0)
-        seconds = None if timeout is None else duration_ms("timeout", timeout) / 1000
+        seconds = _timeout_seconds(timeout)
         try:
             async with asyncio.timeout(seconds or None):
                 info = await self._finished(wait=seconds != 0)
@@ -62,26 +60,28 @@ class Handle(Generic[R]):
         return cast(R, self._decoded(info))
 
     async def _finished(self, *, wait: bool) -> TaskInfo:
+        """Return the task once it has finished. Without `wait`, raise TimeoutError unless one request shows that."""
+        timeout = POLL_SECONDS if wait else None
         is_reachable = True
         while True:
             try:
-                info = await self._client.tasks.get(
-                    self.id, wait=wait, exact=self._is_exact, timeout=POLL_SECONDS if wait else None
-                )
+                info = await self._client.tasks.get(self.id, wait=wait, exact=self._is_exact, timeout=timeout)
             except ClientError as error:
                 if not is_outage(error):
                     raise
-                if wait:
-                    if is_reachable:
-                        log.warning("cluster is unreachable; still waiting", task=self.id, reason=error.message)
-                    is_reachable = False
-                    await asyncio.sleep(RETRY_SECONDS)
-            else:
-                if info.state in ("done", "failed", "cancelled"):
-                    return info
-                is_reachable = True
+                if not wait:
+                    raise TimeoutError from None
+                if is_reachable:
+                    log.warning("cluster is unreachable; still waiting", task=self.id, reason=error.message)
+                is_reachable = False
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+
+            if info.state in ("done", "failed", "cancelled"):
+                return info
             if not wait:
                 raise TimeoutError
+            is_reachable = True
 
     def _decoded(self, info: TaskInfo) -> Any:
         if self._decode is not None:
@@ -137,3 +137,11 @@ class Handle(Generic[R]):
     async def delete(self) -> Deleted:
         """Delete the task, which must have finished, and its descendants. See `TaskCalls.delete`."""
         return await self._client.tasks.delete(self.id, exact=bool(self._is_exact))
+
+
+def _timeout_seconds(timeout: Duration | None) -> float | None:
+    if timeout is None or timeout == inf:
+        return None
+    if isinstance(timeout, int | float):
+        timeout = max(timeout, 0)  # a caller may compute a negative timeout from a deadline
+    return duration_ms("timeout", timeout) / 1000

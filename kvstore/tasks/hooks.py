@@ -68,12 +68,15 @@ class Hooks:
     def for_attempt(self) -> list[Hook]:
         """Return the task hooks. If Sentry is loaded, the first keeps an attempt's user and tags from other tasks."""
         scope = getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)
-        return self.task if scope is None else [lambda *_: scope(), *self.task]
+        if scope is None:
+            return self.task
+        return [lambda *_: scope(), *self.task]
 
     @property
     def modules(self) -> list[str]:
         """The modules that a child process imports to get its hooks."""
-        return [name for hook in self.process + self.task if (name := getattr(hook, "__module__", None))]
+        names = [getattr(hook, "__module__", None) for hook in self.process + self.task]
+        return [name for name in names if name]
 
 
 def is_async(hook: Hook) -> bool:
@@ -96,13 +99,13 @@ async def around_async(hooks: Sequence[Hook], *arguments: object) -> AsyncIterat
     """Run a block inside the hooks."""
     async with AsyncExitStack() as stack:
         for hook in hooks:
-            made = _call(hook, arguments)
-            if isinstance(made, AbstractAsyncContextManager):
-                await _enter_async(stack, made)
-            elif inspect.isawaitable(made):
-                await made
+            result = _call(hook, arguments)
+            if isinstance(result, AbstractAsyncContextManager):
+                await _enter_async(stack, result)
+            elif inspect.isawaitable(result):
+                await result
             else:
-                _enter(stack, made)
+                _enter(stack, result)
         yield
 
 
@@ -117,19 +120,19 @@ def _call(hook: Hook, arguments: Sequence[object]) -> object:
 # A hook cannot suppress an exception. Otherwise a hook that only reports errors would commit a failed task's writes.
 
 
-def _enter(stack: ExitStack | AsyncExitStack, made: object) -> None:
-    if isinstance(made, AbstractContextManager):
+def _enter(stack: ExitStack | AsyncExitStack, manager: object) -> None:
+    if isinstance(manager, AbstractContextManager):
 
         def leave(*error: Any) -> None:
-            made.__exit__(*error)
+            manager.__exit__(*error)
 
-        made.__enter__()
+        manager.__enter__()
         stack.push(leave)
 
 
-async def _enter_async(stack: AsyncExitStack, made: AbstractAsyncContextManager[Any]) -> None:
+async def _enter_async(stack: AsyncExitStack, manager: AbstractAsyncContextManager[Any]) -> None:
     async def leave(*error: Any) -> None:
-        await made.__aexit__(*error)
+        await manager.__aexit__(*error)
 
-    await made.__aenter__()
+    await manager.__aenter__()
     stack.push_async_exit(leave)

@@ -5,7 +5,7 @@ import inspect
 import operator
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, ParamSpec, TypeVar, cast, final
+from typing import Any, Final, ParamSpec, TypeVar, cast, final
 from zlib import crc32
 
 from kvstore.client.logs import warn
@@ -18,6 +18,13 @@ from kvstore.tasks.function import TaskFunction
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+_OPERATORS: Final = {
+    Compare.EQUAL: operator.eq,
+    Compare.GREATER: operator.gt,
+    Compare.LESS: operator.lt,
+    Compare.NOT_EQUAL: operator.ne,
+}
 
 
 @final
@@ -69,9 +76,11 @@ class InlineAttempt(Attempt):
 
     def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Return the value that the function wrote to a key, or else the one in `keys`."""
-        wanted = to_bytes(key)
-        written = self._written(wanted)
-        return written[0] if written else self._incremented(wanted, self._keys.get(wanted))
+        name = to_bytes(key)
+        is_written, value = self._written(name)
+        if is_written:
+            return value
+        return self._incremented(name, self._keys.get(name))
 
     async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Like `get`, for coroutines."""
@@ -93,16 +102,22 @@ class InlineAttempt(Attempt):
             self._check(compare)
 
     def _check(self, compare: Compare) -> None:
-        number = compare.version or compare.create_revision or compare.mod_revision
-        if compare.range_end or number or compare.target == Compare.LEASE:
+        if not _can_evaluate(compare):
             warn(f"InlineAttempt cannot evaluate the condition on {compare.key!r:.200}; test this with a real member")
         elif not holds(compare, self._keys):
             warn(f"the condition on {compare.key!r:.200} is false, so a worker would commit nothing")
 
 
+def _can_evaluate(compare: Compare) -> bool:
+    """Return whether a condition asks only for the value or the existence of one key."""
+    if compare.range_end or compare.target == Compare.LEASE:
+        return False
+    return compare.version == compare.create_revision == compare.mod_revision == 0
+
+
 def holds(compare: Compare, keys: Mapping[bytes, bytes]) -> bool:
     """Evaluate a condition on one of a unit test's keys."""
-    test = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result]
+    test = _OPERATORS[compare.result]
     if compare.target == Compare.VALUE:
         return compare.key in keys and test(keys[compare.key], compare.value)
     if compare.target == Compare.LEASE:

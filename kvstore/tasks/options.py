@@ -50,10 +50,12 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
     """Return a task without a payload. Raises `InvalidOption` for a name or an option that cannot work."""
     if not isinstance(name, str) or len(name.encode(errors="replace")) > FUNCTION_BYTES_MAX:
         raise InvalidOption(f"a task's name must be text of at most {FUNCTION_BYTES_MAX} bytes, not {name!r:.200}")
+
     task = Task(name=name)
     for option, value in options.items():
         if option in _DURATIONS:
-            setattr(task, f"{option}_ms", max(duration_ms(option, value), int(option in _DEFAULTED)))
+            minimum_ms = 1 if option in _DEFAULTED else 0
+            setattr(task, f"{option}_ms", max(duration_ms(option, value), minimum_ms))
         elif option == "start_time":
             task.start_time_ms = time_ms(option, value)
         elif option in _COUNTS_MAX:
@@ -64,15 +66,23 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             if value is not None:
                 task.on_failure.CopyFrom(_handler(value))
         elif option == "allow_failures":
-            task.allow_failures = _flag(option, value)
+            task.allow_failures = checked_flag(option, value)
         elif option == "headers":
             task.headers.extend(_headers(value))
         else:
-            similar = get_close_matches(option, TaskOptions.__annotations__, 1)
-            raise InvalidOption(f"there is no option {option}" + (f"; did you mean {similar[0]}?" if similar else ""))
+            raise _unknown_option(option)
+
     if "backoff" in options and not duration_ms("backoff", options["backoff"]):
         task.backoff_max_ms = 1  # otherwise the minimal backoff of 1 ms would double with each retry
     return task
+
+
+def _unknown_option(option: str) -> InvalidOption:
+    message = f"there is no option {option}"
+    similar = get_close_matches(option, TaskOptions.__annotations__, 1)
+    if similar:
+        message += f"; did you mean {similar[0]}?"
+    return InvalidOption(message)
 
 
 def _handler(value: Any) -> Task:
@@ -87,32 +97,40 @@ def _handler(value: Any) -> Task:
     return handler
 
 
-def _flag(option: str, value: object) -> bool:
+def checked_flag(option: str, value: object) -> bool:
     if not isinstance(value, bool):
         raise InvalidOption(f"{option} must be True or False, not {value!r:.200}")
     return value
 
 
-def _headers(value: object) -> list[TaskHeader]:
-    texts = [*value, *value.values()] if isinstance(value, Mapping) else []
-    if not isinstance(value, Mapping) or "" in value or not all(isinstance(text, str) for text in texts):
+def _is_header_mapping(value: object) -> bool:
+    if not isinstance(value, Mapping) or "" in value:
+        return False
+    return all(isinstance(text, str) for text in [*value, *value.values()])
+
+
+def _headers(value: Any) -> list[TaskHeader]:
+    if not _is_header_mapping(value):
         raise InvalidOption(f"headers must map names that are not empty to text, not {value!r:.200}")
     try:
-        size = len("".join(texts).encode())
+        size = len("".join([*value, *value.values()]).encode())
     except UnicodeError as error:
         raise InvalidOption(f"headers must be valid Unicode: {error}") from None
     if len(value) > HEADERS_MAX or size > HEADER_BYTES_MAX:
         limit = f"{HEADERS_MAX} headers with {HEADER_BYTES_MAX} bytes"
         raise InvalidOption(f"a task can have {limit}, but this one has {len(value)} with {size} bytes")
-    return [TaskHeader(name=name, value=text) for name, text in sorted(value.items())]  # equal headers, equal requests
+    # They are sorted, so that equal headers make equal requests.
+    return [TaskHeader(name=name, value=text) for name, text in sorted(value.items())]
 
 
 def _count(option: str, value: Any) -> int:
+    maximum = _COUNTS_MAX[option]
     if option == "retries" and value == math.inf:
-        return _COUNTS_MAX[option]
-    if isinstance(value, bool) or not hasattr(value, "__index__") or not 0 <= index(value) <= _COUNTS_MAX[option]:
-        raise InvalidOption(f"{option} must be a whole number from 0 to {_COUNTS_MAX[option]}, not {value!r}")
-    return index(value)
+        return maximum
+    is_whole_number = hasattr(value, "__index__") and not isinstance(value, bool)
+    if is_whole_number and 0 <= index(value) <= maximum:
+        return index(value)
+    raise InvalidOption(f"{option} must be a whole number from 0 to {maximum}, not {value!r}")
 
 
 def _name(option: str, value: object) -> str:

@@ -63,9 +63,9 @@ class SyncApp(Blocking[App], FixedSettings):
 
     def __init__(self, app: App) -> None:
         def make() -> App:
-            made = copy(app)
-            made._connections = app._connections.separate()
-            return made
+            own_app = copy(app)
+            own_app._connections = app._connections.separate()
+            return own_app
 
         super().__init__(make(), make)
 
@@ -100,7 +100,8 @@ class SyncApp(Blocking[App], FixedSettings):
 
     def handle(self, id_: str) -> SyncHandle[Any]:
         """Return a handle for the task with this id."""
-        return self._handle(self._reach()[1].handle(id_))
+        _thread, app = self._reach()
+        return self._handle(app.handle(id_))
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:

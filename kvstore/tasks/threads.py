@@ -42,6 +42,7 @@ class Threads:
         self._calls.put(None)
 
     def _reserve(self) -> bool:
+        """Take one thread out of the idle count. Returns False if no thread is idle."""
         try:
             self._idle.pop()
         except IndexError:
@@ -55,11 +56,12 @@ class Threads:
             except Empty:
                 # Exit once the main thread has exited. Otherwise Python would wait forever for a pool that was never
                 # closed. A pool of daemon threads is never closed, and so shrinks whenever it is idle.
-                if (self._is_daemon or not threading.main_thread().is_alive()) and self._reserve():
+                may_exit = self._is_daemon or not threading.main_thread().is_alive()
+                if may_exit and self._reserve():
                     return
                 continue
             if call is None:
-                self._calls.put(None)
+                self._calls.put(None)  # for the next thread
                 return
             report = call()
             if threading.get_ident() in self._retiring:

@@ -75,7 +75,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _ttl(self, setting: object = None) -> float | None:
         """Return a setting in seconds, or None if nothing expires. The default is `result_expires`."""
         seconds = self.expires if setting is None else self.prepare_expires(setting)
-        return float(seconds or 0) or None
+        ttl = float(seconds or 0)
+        return ttl or None
 
     # Keys
 
@@ -181,7 +182,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             "result": self.encode_result(result, state),
         }
         is_last = self._call(partial(chord.finish_task, task_id=request.id, outcome=self.encode(part)))
-        if is_last and (header := self._call(chord.read)):
+        if not is_last:
+            return
+
+        header = self._call(chord.read)
+        if header is not None:
             self._send_body(maybe_signature(request.chord, app=self.app), header)
             self._call(chord.delete)
 

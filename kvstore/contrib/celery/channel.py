@@ -124,8 +124,11 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         _name, messages, consumers = self.queue_declare(queue, passive=True)
-        if (if_empty and messages) or (if_unused and consumers):
+        if if_empty and messages:
             return
+        if if_unused and consumers:
+            return
+
         self.connection.auto_deleted.pop(queue, None)
         if temporary := self.connection.temporary_queues.pop(queue, None):
             temporary.close()

@@ -45,6 +45,7 @@ class Chord:
         return await self._count_once(client, f"{self.prefix}parts/{task_id}", outcome, 1)
 
     async def _count_once(self, client: Client, key: str, value: bytes | str, amount: int) -> bool:
+        """Create the key and add to the counter, unless the key exists. Return whether it has completed the chord."""
         counter = f"{self.prefix}count"
         reads = [txn.get(key, keys_only=True), txn.get(counter), txn.get(f"{self.prefix}size")]
         outcome = await client.txn(

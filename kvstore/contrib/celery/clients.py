@@ -31,8 +31,9 @@ def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, waits_for
         try:
             return thread.run(call(client_on(thread, url)))
         except ClientError as error:
-            may_pass = is_outage(error) or (waits_for_room and isinstance(error, NoSpace | QuotaExceeded))
-            if not (may_pass and _is_in_task()):
+            lacks_room = isinstance(error, NoSpace | QuotaExceeded)
+            is_transient = is_outage(error) or (waits_for_room and lacks_room)
+            if not (is_transient and _is_in_task()):
                 raise
             log.warning("task waits for the cluster", reason=error.message)
         time.sleep(TASK_RETRY_SECONDS)

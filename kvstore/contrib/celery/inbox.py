@@ -40,7 +40,7 @@ class Inbox:
 
     def _signal(self) -> None:
         if self._deliveries and not self._is_signalled:
-            self._is_signalled = True
+            self._is_signalled = True  # one byte serves all deliveries
             with suppress(OSError):  # the connection has been closed
                 self._writer.send(b"\0")
 

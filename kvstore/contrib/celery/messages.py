@@ -37,10 +37,10 @@ class Outgoing:
         return str(self.headers.get("task", ""))
 
     def encode(self, exchange: str, routing_key: str) -> bytes:
-        is_binary = not isinstance(self.body, str)
+        body = self.body if isinstance(self.body, str) else b64encode(self.body).decode()
         record = {
-            "body": self.body if isinstance(self.body, str) else b64encode(self.body).decode(),
-            "is_base64": is_binary,
+            "body": body,
+            "is_base64": not isinstance(self.body, str),
             "content_type": self.content_type,
             "content_encoding": self.content_encoding,
             "headers": self.headers,
@@ -52,12 +52,11 @@ class Outgoing:
         return text.encode()
 
     def as_task(self, queue: str, payload: bytes, options: Options) -> Task:
-        priority = min(max(int(self.priority or 0), 0), PRIORITY_MAX)
         return Task(
             queue=options.task_queue(queue),
             name=self.task_name or "message",
             payload=payload,
-            priority=PRIORITY_MAX - priority if options.lowest_priority_first else priority,
+            priority=self._task_priority(options),
             start_time_ms=self._start_time_ms(),
             keep_ms=options.keep * 1000,
             retries=LOST_WORKERS_MAX,
@@ -65,11 +64,19 @@ class Outgoing:
             backoff_max_ms=BACKOFF_MAX_MS,
         )
 
+    def _task_priority(self, options: Options) -> int:
+        requested = int(self.priority or 0)
+        priority = min(max(requested, 0), PRIORITY_MAX)
+        if options.lowest_priority_first:
+            return PRIORITY_MAX - priority
+        return priority
+
     def _start_time_ms(self) -> int:
         eta = _unix_ms(self.headers.get("eta"))
         expires = _unix_ms(self.headers.get("expires"))
-        # Only a worker can record that a task has expired.
-        return min(eta, expires or eta)
+        if not expires:
+            return eta
+        return min(eta, expires)  # only a worker can record that a task has expired
 
 
 def _unix_ms(header: object) -> int:

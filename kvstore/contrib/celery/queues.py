@@ -63,5 +63,7 @@ async def purge(client: Client, queue: str) -> int:
     for state in ("delayed", "waiting"):
         ids = [task.id async for task in client.tasks.find_all(queue=queue, state=state)]
         for start in range(0, len(ids), PURGE_BATCH):
-            purged += sum(await asyncio.gather(*map(cancel, ids[start : start + PURGE_BATCH])))
+            batch = ids[start : start + PURGE_BATCH]
+            outcomes = await asyncio.gather(*map(cancel, batch))
+            purged += outcomes.count(True)
     return purged

@@ -12,7 +12,7 @@ from celery import exceptions
 
 from kvstore.client import Client, txn
 from kvstore.client.blocking import loop_thread
-from kvstore.client.errors import ClientError, Compacted, DeadlineExceeded
+from kvstore.client.errors import ClientError, Compacted
 from kvstore.client.types import GetResult, KeyValue
 from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
 from kvstore.pb.keys_pb2 import KeysTxnRequest
@@ -47,7 +47,9 @@ async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | N
     request.failure.add().request_range.key = key
     # The comparison makes a repeat harmless. With `Client.txn`, every member would also store an idempotency key.
     response = await client._calls.repeat_without_key(lambda endpoint: endpoint.keys.Txn, request, None)
-    return None if response.succeeded else GetResult.of(response.responses[0].response_range).kvs[0]
+    if response.succeeded:
+        return None
+    return GetResult.of(response.responses[0].response_range).kvs[0]
 
 
 def updates(
@@ -61,15 +63,8 @@ def updates(
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     thread = loop_thread()
     client = client_on(thread, url)
-    read_seconds = None if timeout is None else max(timeout, READ_SECONDS_MIN)
-    try:
-        values, revision = thread.run(_read_within(read_seconds, client, list(pending)))
-    except ClientError as error:
-        if not is_outage(error):
-            raise
-        revision = 0
-    else:
-        yield from values.items()
+    values, revision = thread.run(_first_read(client, list(pending), timeout))
+    yield from values.items()
     if not pending:
         return
 
@@ -80,26 +75,41 @@ def updates(
             remaining = deadline - time.monotonic()
             if remaining <= 0 and arrivals.empty():
                 raise exceptions.TimeoutError(f"no result within {timeout} s")
-            try:
-                arrival = arrivals.get(timeout=min(max(remaining, 0), interval or INTERVAL_SECONDS))
-            except queue.Empty:
-                arrival = None
-            if isinstance(arrival, ClientError):
-                raise arrival
-            if arrival is not None and arrival[0] in pending:
-                yield arrival
+
+            update = _next_update(arrivals, min(remaining, interval or INTERVAL_SECONDS))
+            if update is not None:
+                key, value = update
+                if key in pending:
+                    yield key, value
             if on_interval is not None:
                 on_interval()
     finally:
         following.cancel()
 
 
-async def _read_within(seconds: float | None, client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes], int]:
+async def _first_read(client: Client, keys: Sequence[bytes], timeout: float | None) -> tuple[dict[bytes, bytes], int]:
+    """Like `read`, but return no values and the revision 0 if the cluster does not respond in time."""
+    seconds = None if timeout is None else max(timeout, READ_SECONDS_MIN)
     try:
         async with asyncio.timeout(seconds):
             return await read(client, keys)
     except TimeoutError:
-        raise DeadlineExceeded("the results were not read in time") from None
+        return {}, 0
+    except ClientError as error:
+        if not is_outage(error):
+            raise
+        return {}, 0
+
+
+def _next_update(arrivals: queue.Queue[Arrival], seconds: float) -> tuple[bytes, bytes] | None:
+    """Return a key with its new value, or None if none arrives in time. Raises the error of a failed watch."""
+    try:
+        arrival = arrivals.get(timeout=max(seconds, 0))
+    except queue.Empty:
+        return None
+    if isinstance(arrival, ClientError):
+        raise arrival
+    return arrival
 
 
 async def _follow(client: Client, keys: Sequence[bytes], revision: int, receive: Callable[[Arrival], None]) -> None:

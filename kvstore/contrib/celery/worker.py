@@ -43,7 +43,7 @@ class Worker:
         self._inbox = inbox
         self._deliver = deliver
         self._session = Session(client, ttl, outlasts_outages=True)
-        self._held: dict[str, TaskAttempt] = {}  # the unacknowledged messages, by their tasks' ids
+        self._unacknowledged: dict[str, TaskAttempt] = {}  # by task id
         self._acks: list[tuple[str, int]] = []  # the ids and tokens that the cluster has not confirmed yet
         # A new stream resends attempts, and may do so while their acknowledgements are under way.
         self._settled: OrderedDict[int, None] = OrderedDict()
@@ -65,14 +65,14 @@ class Worker:
         if error is not None and not self._is_in_outage:
             log.warning("cluster is unreachable; retrying", reason=error.message)
         elif error is None and self._is_in_outage:
-            log.warning("cluster is reachable again")
+            log.info("cluster is reachable again")
         self._is_in_outage = error is not None
 
     async def _read_until_lost(self) -> None:
         try:
             await self._session.run(self._read())
         except (SessionExpired, NotFound):
-            self._held.clear()
+            self._unacknowledged.clear()
             self._fail(SessionExpired("the worker's lease has expired, and its messages were requeued"))
         except ClientError as error:
             self._fail(error)
@@ -87,20 +87,20 @@ class Worker:
                 if attempt.token in self._settled:
                     continue
                 # If a message that the consumer still holds is assigned again, only its token changes.
-                if attempt.task.id not in self._held:
+                if attempt.task.id not in self._unacknowledged:
                     deliveries.append(partial(self._deliver, attempt))
-                self._held[attempt.task.id] = attempt
+                self._unacknowledged[attempt.task.id] = attempt
             for token in response.cancelled:
                 self._cancel(token)
             self._inbox.put(*deliveries)
 
     def _cancel(self, token: int) -> None:
-        for attempt in self._held.values():
+        for attempt in self._unacknowledged.values():
             if attempt.token == token:
                 self._inbox.put_first(partial(_revoke, attempt.task.payload))
 
     def acknowledge(self, id_: str) -> None:
-        if id_ in self._held:
+        if id_ in self._unacknowledged:
             self._acks.append((id_, self._settle(id_)))
             if len(self._acks) == 1:
                 self._start_report(self._send_acks())
@@ -119,13 +119,13 @@ class Worker:
         self._reject(id_, error=reason, is_final=True)
 
     def _reject(self, id_: str, **options: Any) -> None:
-        if id_ in self._held:
+        if id_ in self._unacknowledged:
             send = partial(self._client.tasks.fail, id_, self._settle(id_), **options)
             self._start_report(self._report(send))
 
     def _settle(self, id_: str) -> int:
         """Stop holding a message, and return its fencing token."""
-        token = self._held.pop(id_).token
+        token = self._unacknowledged.pop(id_).token
         self._settled[token] = None
         if len(self._settled) > SETTLED_MAX:
             self._settled.popitem(last=False)
@@ -152,14 +152,14 @@ class Worker:
     async def close(self) -> None:
         """Send the outstanding acknowledgements, and return all other messages to their queues."""
         self.register([], 0)
-        for id_ in list(self._held):
+        for id_ in list(self._unacknowledged):
             self.requeue(id_, is_leaving=True)
         try:
             async with asyncio.timeout(self._ttl):
                 await asyncio.gather(*self._reports)
         except TimeoutError:
             log.warning("stopping although the cluster is unreachable; acknowledged messages may run again")
-        self._held.clear()
+        self._unacknowledged.clear()
         self._reading.cancel()
         await self._session.__aexit__(None, None, None)
 

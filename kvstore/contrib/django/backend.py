@@ -97,26 +97,32 @@ class KvstoreBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Report mistakes in the settings, without connecting to the cluster."""
-        found = []
+        problems = []
         if not apps.is_installed(APP):
             hint = f"Add {APP!r} to INSTALLED_APPS."
-            found.append(checks.Error("The command kvstore_worker is not installed.", hint=hint, id="kvstore.E001"))
+            problems.append(checks.Error("The command kvstore_worker is not installed.", hint=hint, id="kvstore.E001"))
         try:
-            own = Options(self.alias, self.options)
-            self._declare_schedules(own.new_app())
+            options = Options(self.alias, self.options)
+            self._declare_schedules(options.new_app())
             for other in task_backends.all():
-                shares_queues = not (self.queues and other.queues) or set(self.queues) & set(other.queues)
-                if isinstance(other, KvstoreBackend) and shares_queues and own.conflicts_with(other.settings):
+                if not isinstance(other, KvstoreBackend):
+                    continue
+                if self._shares_queues_with(other) and options.conflicts_with(other.settings):
                     text = f"TASKS[{self.alias!r}] and TASKS[{other.alias!r}] share queues, but not their 'prefix'."
-                    found.append(checks.Warning(text, hint="Results would lack their errors.", id="kvstore.W001"))
+                    problems.append(checks.Warning(text, hint="Results would lack their errors.", id="kvstore.W001"))
         except ImproperlyConfigured as error:
-            found.append(checks.Error(str(error), id="kvstore.E002"))
+            problems.append(checks.Error(str(error), id="kvstore.E002"))
         for queue in self.queues:
             try:
                 task_template("", {"queue": queue})
             except InvalidOption as error:
-                found.append(checks.Error(f"TASKS[{self.alias!r}]['QUEUES']: {error}", id="kvstore.E003"))
-        return found
+                problems.append(checks.Error(f"TASKS[{self.alias!r}]['QUEUES']: {error}", id="kvstore.E003"))
+        return problems
+
+    def _shares_queues_with(self, other: "KvstoreBackend") -> bool:
+        if not self.queues or not other.queues:  # such a backend accepts every queue
+            return True
+        return not set(self.queues).isdisjoint(other.queues)
 
     def _declare_schedules(self, app: App) -> None:
         for name, entry in self.settings.schedules.items():
@@ -155,12 +161,18 @@ class KvstoreBackend(BaseTaskBackend):
         self.validate_task(task)
         options = self.settings.task.copy()
         priority = int(task.priority)
-        options["queue"], options["priority"] = task.queue_name, priority - base.TASK_MIN_PRIORITY
-        run_after = None if task.run_after is None else task.run_after.timestamp()
-        if run_after is not None and run_after > DURATION_SECONDS_MAX:
-            raise also_as(InvalidTask, InvalidOption(f"run_after must be before December 2069, not {task.run_after}"))
-        if run_after is not None and run_after > time.time():
-            options["start_time"] = math.ceil(1000 * run_after) / 1000
+        options["queue"] = task.queue_name
+        options["priority"] = priority - base.TASK_MIN_PRIORITY
+
+        run_after = None
+        if task.run_after is not None:
+            run_after = task.run_after.timestamp()
+            if run_after > DURATION_SECONDS_MAX:
+                problem = f"run_after must be before December 2069, not {task.run_after}"
+                raise also_as(InvalidTask, InvalidOption(problem))
+            if run_after > time.time():
+                options["start_time"] = math.ceil(1000 * run_after) / 1000
+
         enqueued = Enqueued(self.alias, enqueued_at, task.queue_name, priority, run_after, options.get("retries"))
         keywords = {**normalize_json(kwargs), records.ENQUEUED: asdict(enqueued)}
         try:
@@ -189,8 +201,10 @@ class KvstoreBackend(BaseTaskBackend):
             info = await client.tasks.get(id_)
             if info.state != "done":
                 runs = records.read_runs(await client.get(django_prefix(id_, self.settings.prefix), prefix=True))
-                if info.attempt and not runs and (again := await client.tasks.get(id_)).state == "done":
-                    info = again  # the task completed between the two reads, which deleted its attempt records
+                if info.attempt and not runs:  # completing between the two reads deletes the records of the attempts
+                    newer = await client.tasks.get(id_)
+                    if newer.state == "done":
+                        info = newer
         except (NotFound, InvalidRequest, UnicodeError):
             raise exceptions.TaskResultDoesNotExist(id_) from None
         return info, runs
@@ -209,17 +223,25 @@ class KvstoreBackend(BaseTaskBackend):
             stored = json.loads(info.result)
             value = stored["value"]
             runs = [Run(**run) for run in stored["runs"]]
-        # A task that is assigned to a worker counts as READY until its function starts.
-        status = FINISHED.get(info.state, "RUNNING" if info.state == "running" and runs else "READY")
+
+        status = _status(info, runs)
         finished = info.time_ms / 1000 if info.state in FINISHED else None
         task = records.as_enqueued(task, enqueued)
         result = records.task_result(task, info.id, enqueued, args, kwargs, runs, status, finished, value)
+
+        has_exception = runs and runs[-1].exception_class  # after a timeout, for example, there is none
         if info.state == "cancelled":
             result.errors.append(_error(TaskCancelled, "the task was cancelled"))
-        # A failure without an exception, such as a timeout.
-        elif info.state == "failed" and not (runs and runs[-1].exception_class):
+        elif info.state == "failed" and not has_exception:
             result.errors.append(_error(TaskFailed, info.error))
         return result
+
+
+def _status(info: TaskInfo, runs: Sequence[Run]) -> str:
+    """Return Django's status. A task that is assigned to a worker counts as READY until its function starts."""
+    if info.state == "running" and runs:
+        return "RUNNING"
+    return FINISHED.get(info.state, "READY")
 
 
 def _error(kind: type[Exception], text: str) -> "base.TaskError":

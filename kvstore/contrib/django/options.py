@@ -29,32 +29,40 @@ class Options:
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         where = f"TASKS[{alias!r}]['OPTIONS']"
-        if unknown := [name for name in options if name not in OPTIONS]:
-            raise ImproperlyConfigured(f"{where} has the unknown key {unknown[0]!r}; the keys are {', '.join(OPTIONS)}")
-        given = {name: value for name, value in options.items() if value is not None}
-        endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
-        self.prefix = str(given.get("prefix", DJANGO_KEYS))
-        self.hooks = str(given.get("hooks", ""))  # a function's path, which only the worker imports
-        self.enqueue_on_commit = given.get("enqueue_on_commit", False)
-        if not isinstance(self.enqueue_on_commit, bool):
-            raise ImproperlyConfigured(f"{where}: enqueue_on_commit must be True or False")
-        self.name = str(given.get("name", ""))  # the owner of the schedules
-        self.schedules = given.get("schedules", {})
-        if not isinstance(self.schedules, Mapping):
-            raise ImproperlyConfigured(f"{where}: schedules must be a dict, with the schedules' names as its keys")
-        if self.schedules and not self.name:
-            raise ImproperlyConfigured(f"{where}: schedules need an owner; add a 'name' that is unique in the cluster")
-        self.task = cast(TaskOptions, {name: given[name] for name in TASK_OPTIONS if name in given})
-        self._client = {name: given[name] for name in CLIENT_OPTIONS if name in given}
+        for name in options:
+            if name not in OPTIONS:
+                raise ImproperlyConfigured(f"{where} has the unknown key {name!r}; the keys are {', '.join(OPTIONS)}")
+
+        values = {name: value for name, value in options.items() if value is not None}
+        endpoints = values.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
+        self.prefix = str(values.get("prefix", DJANGO_KEYS))
+        self.hooks = str(values.get("hooks", ""))  # a function's path, which only the worker imports
+        self.enqueue_on_commit = values.get("enqueue_on_commit", False)
+        self.name = str(values.get("name", ""))  # the owner of the schedules
+        self.schedules = values.get("schedules", {})
+        self.task = cast(TaskOptions, {name: values[name] for name in TASK_OPTIONS if name in values})
+        self._client = {name: values[name] for name in CLIENT_OPTIONS if name in values}
+
         try:
+            self._check_backend_options()
             self._endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
-            task_template("", self.task)
-            if "timeout" in given:
-                self._client["timeout"] = duration_ms("timeout", given["timeout"]) / 1000
+            task_template("", self.task)  # validates the task options
+            if "timeout" in values:
+                self._client["timeout"] = duration_ms("timeout", values["timeout"]) / 1000
             self._app = self._shared_app()
         except (ValueError, TypeError) as error:
             raise ImproperlyConfigured(f"{where}: {error}") from None
-        self.keep_seconds = duration_ms("keep", given.get("keep", 0)) / 1000 or FAILED_KEEP_SECONDS
+
+        keep_seconds = duration_ms("keep", values.get("keep", 0)) / 1000
+        self.keep_seconds = keep_seconds or FAILED_KEEP_SECONDS
+
+    def _check_backend_options(self) -> None:
+        if not isinstance(self.enqueue_on_commit, bool):
+            raise TypeError("enqueue_on_commit must be True or False")
+        if not isinstance(self.schedules, Mapping):
+            raise TypeError("schedules must be a dict, with the schedules' names as its keys")
+        if self.schedules and not self.name:
+            raise ValueError("schedules need an owner; add a 'name' that is unique in the cluster")
 
     def _shared_app(self) -> App:
         key = repr((self._endpoints, self._client))

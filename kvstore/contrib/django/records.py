@@ -59,14 +59,17 @@ def find_task(path: str, id_: str) -> "base.Task[..., Any]":
     return task
 
 
-def read_runs(found: GetResult) -> list[Run]:
-    return [Run(**json.loads(kv.value)) for kv in found.kvs]
+def read_runs(stored: GetResult) -> list[Run]:
+    return [Run(**json.loads(kv.value)) for kv in stored.kvs]
 
 
 def shortened(runs: Sequence[Run]) -> list[Run]:
     """Replace the tracebacks of all but the last `TRACEBACKS_MAX` runs with a note."""
-    older = [replace(run, traceback=run.traceback and "(traceback not kept)") for run in runs[:-TRACEBACKS_MAX]]
-    return [*older, *runs[-TRACEBACKS_MAX:]]
+    kept = list(runs)
+    for index, run in enumerate(runs[:-TRACEBACKS_MAX]):
+        if run.traceback:
+            kept[index] = replace(run, traceback="(traceback not kept)")
+    return kept
 
 
 def as_enqueued(task: "base.Task[..., Any]", enqueued: Enqueued) -> "base.Task[..., Any]":
@@ -92,14 +95,17 @@ def task_result(
     # The times of enqueuing, starting and finishing come from different machines' clocks. Keep them in order by raising
     # each to at least the previous one.
     times = [max(run.time, enqueued.time or 0) for run in runs]
+    if finished is not None:
+        finished = max([finished, *times])
+
     result: base.TaskResult[Any] = base.TaskResult(
         task=task,
         id=id_,
         status=base.TaskResultStatus(status),
         enqueued_at=to_datetime(enqueued.time),
         started_at=to_datetime(times[0]) if runs else None,
-        last_attempted_at=to_datetime(max(times)) if runs else None,
-        finished_at=None if finished is None else to_datetime(max([finished, *times])),
+        last_attempted_at=to_datetime(max(times, default=None)),
+        finished_at=to_datetime(finished),
         args=list(args),
         kwargs=kwargs,
         backend=enqueued.backend,
@@ -119,4 +125,7 @@ def class_path(kind: type) -> str:
 
 
 def to_datetime(seconds: float | None) -> datetime | None:
-    return None if seconds is None else datetime.fromtimestamp(seconds, UTC if settings.USE_TZ else None)
+    if seconds is None:
+        return None
+    zone = UTC if settings.USE_TZ else None
+    return datetime.fromtimestamp(seconds, zone)

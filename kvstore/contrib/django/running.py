@@ -120,6 +120,7 @@ class _Function:
         started = result("RUNNING")
         signals.task_started.send_robust(sender, task_result=started)
         context = [base.TaskContext(task_result=started)] if task.takes_context else []
+
         has_returned = False
         try:
             value = _call(task, [*context, *args], kwargs)
@@ -135,18 +136,19 @@ class _Function:
                 raise
             # Send the signal inside `except`, because its receivers look for the exception in `sys.exc_info()`.
             signals.task_finished.send_robust(sender, task_result=result("FAILED", time.time()))
-            raise NonRetryable(failure.error.rstrip().rpartition("\n")[2]) from error
+            raise NonRetryable(failure.summary) from error
         if not attempt.is_cancelled:
             signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
         return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
 
     def _check_options(self, task: Task) -> int | None:
         """Log a warning if the task lacks options that the backend has. Return the task's own `retries`."""
-        own = {field.name.removesuffix("_ms") for field, _ in task.ListFields()}
-        if lacking := ", ".join(name for name in self._backend.settings.task if name not in own):
+        task_options = {field.name.removesuffix("_ms") for field, _ in task.ListFields()}
+        lacking = ", ".join(name for name in self._backend.settings.task if name not in task_options)
+        if lacking:
             event = "OPTIONS apply only to tasks that Django enqueues; repeat them in the schedule or submission"
             log_once(log, event, name=task.name, options=lacking)
-        return task.retries if "retries" in own else None
+        return task.retries if "retries" in task_options else None
 
 
 def _call(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -164,9 +166,11 @@ def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool
     """
     if failure.is_released:
         return False
-    if failure.is_final or (retries is None and not failure.is_requested):
+    if failure.is_final:
         return True
-    return attempt.number > (RETRIES if retries is None else retries)
+    if retries is not None:
+        return attempt.number > retries
+    return not failure.is_requested or attempt.number > RETRIES
 
 
 @final
@@ -197,9 +201,9 @@ class _Runs:
         ttl = self._options.keep_seconds + RUN_SLACK_SECONDS
         put = txn.put(self._key, json.dumps(asdict(self.all[-1])), ttl=ttl)
         try:
-            done = await self._options.client.txn(then=[txn.get(self._prefix, self._key), put])
+            result = await self._options.client.txn(then=[txn.get(self._prefix, self._key), put])
         except ClientError as error:
             log.warning("could not record task attempt", task=self._attempt.id, reason=error.message)
             return
         self._is_saved = True
-        self.all[:-1] = records.read_runs(cast(GetResult, done.responses[0]))
+        self.all[:-1] = records.read_runs(cast(GetResult, result.responses[0]))

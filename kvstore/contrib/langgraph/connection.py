@@ -35,14 +35,18 @@ class Connection(Generic[S]):
 
     def iterate(self, call: Callable[[S], AsyncIterator[R]]) -> Iterator[R]:
         """Iterate without reading ahead, because an item may be large."""
-        items = call(self._storage(self._client._reach()[1], self._prefix))
+        items = self._start_iteration(call)
         while (item := self.run(lambda _: anext(items, None))) is not None:
             yield item
 
     async def aiterate(self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
-        items = call(self._storage(self._client._reach()[1], self._prefix))
+        items = self._start_iteration(call)
         while (item := await self.arun(lambda _: anext(items, None))) is not None:
             yield item
+
+    def _start_iteration(self, call: Callable[[S], AsyncIterator[R]]) -> AsyncIterator[R]:
+        _thread, client = self._client._reach()
+        return call(self._storage(client, self._prefix))
 
     async def _call(self, call: Callable[[S], Awaitable[R]], client: Client) -> R:
         return await call(self._storage(client, self._prefix))

@@ -13,25 +13,41 @@ Test: TypeAlias = Callable[[Any], bool]
 _ORDERINGS: Final = {"$gt": operator.gt, "$gte": operator.ge, "$lt": operator.lt, "$lte": operator.le}
 
 
-def value_filter(wanted: Any) -> Test:
-    """Return a predicate for a JSON value. The keys of a dict in `wanted` are operators (`$gt`) or field names."""
-    if isinstance(wanted, dict):
-        tests = [_condition(name, operand) for name, operand in wanted.items()]
-        return (lambda value: all(test(value) for test in tests)) if tests else lambda value: isinstance(value, dict)
-    if isinstance(wanted, list | tuple):
-        items = [value_filter(item) for item in wanted]
-        return lambda value: (
-            isinstance(value, list) and len(value) == len(items) and all(map(operator.call, items, value))
-        )
-    return lambda value: bool(value == wanted)
+def value_filter(pattern: Any) -> Test:
+    """Return a predicate for a JSON value. The keys of a dict in `pattern` are operators (`$gt`) or field names."""
+    if isinstance(pattern, dict):
+        return _dict_filter(pattern)
+    if isinstance(pattern, list | tuple):
+        return _list_filter(pattern)
+    return lambda value: bool(value == pattern)
+
+
+def _dict_filter(pattern: dict[str, Any]) -> Test:
+    if not pattern:
+        return lambda value: isinstance(value, dict)
+    tests = [_condition(name, operand) for name, operand in pattern.items()]
+    return lambda value: all(test(value) for test in tests)
+
+
+def _list_filter(pattern: Sequence[Any]) -> Test:
+    tests = [value_filter(item) for item in pattern]
+
+    def matches(value: Any) -> bool:
+        if not isinstance(value, list) or len(value) != len(tests):
+            return False
+        return all(test(item) for test, item in zip(tests, value, strict=True))
+
+    return matches
 
 
 def _condition(name: str, operand: Any) -> Test:
     if not name.startswith("$"):
         test = value_filter(operand)
         return lambda value: isinstance(value, dict) and test(value.get(name))
-    if name in ("$eq", "$ne"):
-        return lambda value: bool(value == operand) == (name == "$eq")
+    if name == "$eq":
+        return lambda value: bool(value == operand)
+    if name == "$ne":
+        return lambda value: bool(value != operand)
     if name not in _ORDERINGS:
         raise ValueError(f"unknown filter operator {name!r}; use $eq, $ne, $gt, $gte, $lt or $lte")
 
@@ -51,12 +67,16 @@ def _condition(name: str, operand: Any) -> Test:
 def namespace_matches(namespace: tuple[str, ...], condition: MatchCondition) -> bool:
     if condition.match_type not in ("prefix", "suffix"):
         raise ValueError(f'match_type must be "prefix" or "suffix", not {condition.match_type!r}')
-    step = 1 if condition.match_type == "prefix" else -1
-    pairs = zip(condition.path[::step], namespace[::step], strict=False)
-    return len(namespace) >= len(condition.path) and all(wanted in ("*", label) for wanted, label in pairs)
+    if len(namespace) < len(condition.path):
+        return False
+
+    if condition.match_type == "suffix":
+        namespace = namespace[len(namespace) - len(condition.path) :]
+    return all(pattern in ("*", label) for pattern, label in zip(condition.path, namespace, strict=False))
 
 
 def fixed_prefix(conditions: Sequence[MatchCondition]) -> tuple[str, ...]:
     """Return the leading namespace segments that every matching namespace must have."""
     paths = [condition.path for condition in conditions if condition.match_type == "prefix"]
-    return max((tuple(takewhile(lambda label: label != "*", path)) for path in paths), key=len, default=())
+    prefixes = [tuple(takewhile(lambda label: label != "*", path)) for path in paths]
+    return max(prefixes, key=len, default=())

@@ -38,8 +38,10 @@ class Records:
 
     async def read(self, path: bytes) -> tuple[bytes | None, int]:
         """Return a record's value and revision, or None and 0."""
-        found = await self._client.get(self._records + path)
-        return await self._resolve(found.kvs[0]) if found.kvs else (None, 0)
+        stored = await self._client.get(self._records + path)
+        if not stored.kvs:
+            return None, 0
+        return await self._resolve(stored.kvs[0])
 
     async def read_all(self, prefix: bytes) -> dict[bytes, bytes]:
         """Return the values of the records whose paths have this prefix. They are read in the order of their paths."""
@@ -52,6 +54,7 @@ class Records:
         return values
 
     async def _resolve(self, record: KeyValue) -> tuple[bytes | None, int]:
+        """Return a record's value and revision. If it is replaced while its parts are read, follow the new record."""
         if record.value.startswith(_WHOLE):
             return record.value[1:], record.mod_revision
         path = record.key.removeprefix(self._records)
@@ -64,7 +67,9 @@ class Records:
             raise DataLoss(
                 f"{record.key!r} has only {len(parts)} of its {int(count)} parts; were keys deleted by hand?"
             )
-        return await self._resolve(current.kvs[0]) if current.kvs else (None, 0)
+        if not current.kvs:
+            return None, 0
+        return await self._resolve(current.kvs[0])
 
     async def write(
         self, path: bytes, value: bytes, *, revision: int | None = None, also: Sequence[txn.Request] = ()
@@ -94,6 +99,7 @@ class Records:
         if len(value) <= size:
             then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(parts, prefix=True), *also]
             return (await self._client.txn(when, then)).succeeded
+
         upload = uuid4().hex.encode() + b"/"
         record = b"%b%b %d" % (_SPLIT, upload, ceil(len(value) / size))
         discard = [txn.delete(parts + upload, prefix=True)]
@@ -138,4 +144,5 @@ def _nested(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
     --max-txn-ops counts only the operations along one path of nesting, so this keeps the transaction under that limit.
     """
     width = isqrt(len(operations))
-    return txn.txn(then=[txn.txn(then=operations[at : at + width]) for at in range(0, len(operations), width)])
+    groups = [operations[start : start + width] for start in range(0, len(operations), width)]
+    return txn.txn(then=[txn.txn(then=group) for group in groups])

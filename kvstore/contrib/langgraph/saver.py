@@ -139,22 +139,22 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
     def _find(
         self,
         config: RunnableConfig | None,
-        wanted: dict[str, Any] | None,
+        metadata_filter: dict[str, Any] | None,
         before: RunnableConfig | None,
         limit: int | None,
     ) -> Callable[[Threads], AsyncIterator[Saved]]:
         def accepts(serialized: Serialized) -> bool:
             metadata = self.serde.loads_typed(serialized)
-            return all(metadata.get(name) == value for name, value in (wanted or {}).items())
+            return all(metadata.get(name) == value for name, value in (metadata_filter or {}).items())
 
-        options = (config or {}).get("configurable", {})
+        options = _configurable(config)
         query = Query(
             thread=_text(options.get("thread_id")),
             namespace=options.get("checkpoint_ns"),
             id=_checkpoint_id(config),
             before=_checkpoint_id(before),
             limit=limit,
-            accepts=accepts if wanted else None,
+            accepts=accepts if metadata_filter else None,
         )
         return lambda threads: threads.find(query)
 
@@ -207,8 +207,15 @@ def _config(address: Address) -> RunnableConfig:
     return {"configurable": options}
 
 
+def _configurable(config: RunnableConfig | None) -> dict[str, Any]:
+    if not config:
+        return {}
+    options: dict[str, Any] = config.get("configurable", {})
+    return options
+
+
 def _checkpoint_id(config: RunnableConfig | None) -> str | None:
-    return _text((config or {}).get("configurable", {}).get("checkpoint_id")) or None
+    return _text(_configurable(config).get("checkpoint_id")) or None
 
 
 def _text(identifier: object) -> str | None:

@@ -6,7 +6,7 @@ The empty segment separates a namespace's own items from those of the namespaces
 import json
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from langgraph.store.base import (
     BaseStore,
@@ -28,7 +28,17 @@ from kvstore.contrib.langgraph.connection import Cluster, Connection
 from kvstore.contrib.langgraph.filters import fixed_prefix, namespace_matches, value_filter
 
 ItemType = TypeVar("ItemType", bound=Item)
-Found: TypeAlias = tuple[KeyValue, dict[str, Any]]  # a key and its decoded fields
+
+
+class _Stored(NamedTuple):
+    """An item as it was read from the cluster."""
+
+    kv: KeyValue
+    fields: dict[str, Any]
+
+    @staticmethod
+    def of(kv: KeyValue) -> "_Stored":
+        return _Stored(kv, json.loads(kv.value))
 
 
 class KvstoreStore(BaseStore):
@@ -80,15 +90,15 @@ class _Items:
             return
         create = txn.put(key, json.dumps(fields), ttl=fields["ttl"])
         result = await self._client.txn([txn.version(key).equals(0)], [create], [txn.get(key)])
-        if isinstance(existing := result.responses[0], GetResult):
+        existing = result.responses[0]
+        if isinstance(existing, GetResult):
             created = {"created_at": json.loads(existing.kvs[0].value)["created_at"]}
             await self._client.put(key, json.dumps(fields | created), ttl=fields["ttl"])
 
     async def _read(self, op: Op) -> Result:
         match op:
             case GetOp():
-                found = [(kv, json.loads(kv.value)) for kv in (await self._client.get(self._key(op))).kvs]
-                return next(iter(await self._items(Item, found, op.refresh_ttl)), None)
+                return await self._get(op)
             case SearchOp():
                 return await self._items(SearchItem, await self._search(op), op.refresh_ttl)
             case ListNamespacesOp():
@@ -97,54 +107,79 @@ class _Items:
                 return None
         raise TypeError(f"unknown store operation: {type(op).__name__}")
 
-    async def _items(self, kind: type[ItemType], found: list[Found], refresh_ttl: bool) -> list[ItemType]:
+    async def _get(self, op: GetOp) -> Item | None:
+        result = await self._client.get(self._key(op))
+        if not result.kvs:
+            return None
+        [item] = await self._items(Item, [_Stored.of(result.kvs[0])], op.refresh_ttl)
+        return item
+
+    async def _items(self, kind: type[ItemType], matches: list[_Stored], refresh_ttl: bool) -> list[ItemType]:
         if refresh_ttl:
-            await map_concurrently(self._refresh, [(kv, fields) for kv, fields in found if fields["ttl"]])
-        items = []
-        for kv, fields in found:
-            namespace, key = self._name(kv.key)
-            created, updated = (datetime.fromisoformat(fields[name]) for name in ("created_at", "updated_at"))
-            items.append(
-                kind(namespace=namespace, key=key, value=fields["value"], created_at=created, updated_at=updated)
-            )
-        return items
+            expiring = [stored for stored in matches if stored.fields["ttl"]]
+            await map_concurrently(self._refresh, expiring)
+        return [self._item(kind, stored) for stored in matches]
 
-    async def _refresh(self, found: Found) -> None:
-        kv, fields = found
-        # Renew the TTL only if the item is unchanged, since a newer value may have another TTL, or none.
-        await self._client.txn([txn.mod_revision(kv.key).equals(kv.mod_revision)], [txn.expire(kv.key, fields["ttl"])])
+    def _item(self, kind: type[ItemType], stored: _Stored) -> ItemType:
+        namespace, key = self._name(stored.kv.key)
+        return kind(
+            namespace=namespace,
+            key=key,
+            value=stored.fields["value"],
+            created_at=datetime.fromisoformat(stored.fields["created_at"]),
+            updated_at=datetime.fromisoformat(stored.fields["updated_at"]),
+        )
 
-    async def _search(self, op: SearchOp) -> list[Found]:
+    async def _refresh(self, stored: _Stored) -> None:
+        """Renew the TTL only if the item is unchanged, since a newer value may have another TTL, or none."""
+        kv = stored.kv
+        is_unchanged = txn.mod_revision(kv.key).equals(kv.mod_revision)
+        await self._client.txn([is_unchanged], [txn.expire(kv.key, stored.fields["ttl"])])
+
+    async def _search(self, op: SearchOp) -> list[_Stored]:
         accepts = value_filter(op.filter or {})
         prefix = self._prefix + folder(*op.namespace_prefix)
         start = b""
-        offset = op.offset
-        if offset > 0 and not op.filter:  # the skipped values are not needed
-            keys = Scan(self._client, prefix, expected=offset, keys_only=True)
-            while offset and (skipped := await anext(keys, None)):
+        to_skip = op.offset
+        if to_skip > 0 and not op.filter:  # the skipped values are not needed
+            async for skipped in Scan(self._client, prefix, expected=to_skip, keys_only=True):
                 start = skipped.key + b"\0"
-                offset = offset - 1
+                to_skip -= 1
+                if not to_skip:
+                    break
+
         scan = Scan(self._client, prefix, start=start, expected=op.limit)
-        found: list[Found] = []
-        while len(found) < op.limit and (kv := await anext(scan, None)):
-            fields = json.loads(kv.value)
-            if accepts(fields["value"]) and (offset := offset - 1) < 0:
-                found.append((kv, fields))
-        return found
+        matches: list[_Stored] = []
+        while len(matches) < op.limit:
+            kv = await anext(scan, None)
+            if kv is None:
+                break
+            stored = _Stored.of(kv)
+            if not accepts(stored.fields["value"]):
+                continue
+            if to_skip > 0:
+                to_skip -= 1
+            else:
+                matches.append(stored)
+        return matches
 
     async def _namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
         """List namespaces by reading one key of each and skipping its other keys."""
         conditions = op.match_conditions or ()
         scan = Scan(self._client, self._prefix + folder(*fixed_prefix(conditions)), expected=1, keys_only=True)
-        found: list[tuple[str, ...]] = []
-        while len(found) < op.offset + op.limit and (kv := await anext(scan, None)):
+        namespaces: list[tuple[str, ...]] = []
+        while len(namespaces) < op.offset + op.limit:
+            kv = await anext(scan, None)
+            if kv is None:
+                break
             namespace, _ = self._name(kv.key)
             scan.skip(self._prefix + folder(*namespace) + b"/")
             if all(namespace_matches(namespace, condition) for condition in conditions):
-                found.append(namespace[: op.max_depth])
-                if len(found[-1]) == op.max_depth:
-                    scan.skip(self._prefix + folder(*found[-1]))
-        return found[op.offset :]
+                truncated = namespace[: op.max_depth]
+                namespaces.append(truncated)
+                if len(truncated) == op.max_depth:
+                    scan.skip(self._prefix + folder(*truncated))
+        return namespaces[op.offset :]
 
 
 def _checked(ops: Iterable[Op]) -> list[Op]:
@@ -173,4 +208,5 @@ def _fields(op: PutOp) -> dict[str, Any] | None:
         raise ValueError(f"ttl must be a positive number of minutes, not {op.ttl!r}")
     now = datetime.now(UTC).isoformat()
     value = json.loads(json.dumps(dict(op.value)))
-    return {"value": value, "created_at": now, "updated_at": now, "ttl": op.ttl and op.ttl * 60}
+    ttl_seconds = None if op.ttl is None else op.ttl * 60
+    return {"value": value, "created_at": now, "updated_at": now, "ttl": ttl_seconds}

@@ -77,6 +77,14 @@ class Query:
     limit: int | None = None
     accepts: Callable[[Serialized], bool] | None = None  # a test of the metadata
 
+    def matches_address(self, address: Address) -> bool:
+        if self.before is not None and address.id >= self.before:
+            return False
+        return self.namespace in (None, address.namespace) and self.id in (None, address.id)
+
+    def matches_metadata(self, metadata: Serialized) -> bool:
+        return self.accepts is None or self.accepts(metadata)
+
 
 class Threads:
     def __init__(self, client: Client, prefix: bytes) -> None:
@@ -86,7 +94,8 @@ class Threads:
         self._by_thread = prefix + b"by-thread/"
 
     async def put(self, address: Address, state: State) -> None:
-        is_small = len(state.metadata[1]) <= SUMMARY_METADATA_BYTES
+        _type, metadata = state.metadata
+        is_small = len(metadata) <= SUMMARY_METADATA_BYTES
         summary = packb(tuple(Summary(state.metadata if is_small else None, state.run)))
         entries = [txn.put(key, summary) for key in self._index_keys(address)]
         while not await self._records.write(address.path + _STATE, packb(tuple(state)), also=entries):
@@ -98,12 +107,14 @@ class Threads:
         Special writes, such as errors and interrupts, have negative positions and do replace earlier ones.
         """
         path = address.path + _PENDING + folder(task)
-        stored, revision = None, 0  # assume that nothing is stored yet, since most tasks write only once
+        stored = None  # assume that nothing is stored yet, since most tasks write only once
+        revision = 0
         while True:
-            merged = {write.position: write for write in _writes(stored)}
-            merged |= {write.position: write for write in writes if write.position < 0 or write.position not in merged}
-            value = packb([tuple(write) for write in merged.values()])
-            if not merged or value == stored or await self._records.write(path, value, revision=revision):
+            merged = _merge(_writes(stored), writes)
+            value = packb([tuple(write) for write in merged])
+            if not merged or value == stored:
+                return
+            if await self._records.write(path, value, revision=revision):
                 return
             stored, revision = await self._records.read(path)
 
@@ -115,21 +126,24 @@ class Threads:
         if state is None:
             return None
         writes = [write for value in values.values() for write in _writes(value)]
-        return Saved(address, State(*_fields(unpackb(state))), sorted(writes, key=lambda write: write[:3]))
+        writes.sort(key=lambda write: (write.task_path, write.task, write.position))
+        return Saved(address, State(*_fields(unpackb(state))), writes)
 
     async def find(self, query: Query) -> AsyncIterator[Saved]:
         """Yield checkpoints thread by thread, and the newest of a thread first."""
-        left = query.limit
-        if left is not None and left <= 0:
+        if query.limit is not None and query.limit <= 0:
             return
+
+        count = 0
         async for address, summary in self._summaries(query):
-            if query.accepts and summary.metadata and not query.accepts(summary.metadata):
+            if summary.metadata and not query.matches_metadata(summary.metadata):
                 continue
             saved = await self.get(address)
-            if saved is None or (query.accepts and not query.accepts(saved.state.metadata)):
+            if saved is None or not query.matches_metadata(saved.state.metadata):
                 continue
             yield saved
-            if left is not None and not (left := left - 1):
+            count += 1
+            if count == query.limit:
                 return
 
     async def delete_threads(self, threads: Sequence[str]) -> None:
@@ -139,8 +153,8 @@ class Threads:
 
     async def delete_runs(self, runs: Collection[str]) -> None:
         if runs:
-            found = [address async for address, summary in self._summaries(Query()) if summary.run in runs]
-            await map_concurrently(self._delete, found)
+            addresses = [address async for address, summary in self._summaries(Query()) if summary.run in runs]
+            await map_concurrently(self._delete, addresses)
 
     async def copy(self, source: str, target: str) -> None:
         """Copy a thread, oldest checkpoint first, so that an interrupted copy is still a valid earlier state."""
@@ -163,13 +177,18 @@ class Threads:
             await map_concurrently(self._delete, [address for address in addresses if address not in kept])
 
     async def _needed_by(self, address: Address) -> AsyncIterator[Address]:
+        """Yield the checkpoint, and its ancestors back to a stored value of each of its delta channels."""
         saved = await self.get(address)
-        missing = set(saved.state.replayed_channels if saved else ())
-        while saved:
+        if saved is None:
+            return
+
+        missing = set(saved.state.replayed_channels)
+        while saved is not None:
             yield saved.address
             missing.difference_update(saved.state.stored_channels)
-            parent = saved.state.parent
-            saved = await self.get(address._replace(id=parent)) if missing and parent else None
+            if not missing or not saved.state.parent:
+                return
+            saved = await self.get(address._replace(id=saved.state.parent))
 
     async def _delete(self, address: Address) -> None:
         entries = [txn.delete(key) for key in self._index_keys(address)]
@@ -199,12 +218,15 @@ class Threads:
                 start = prefix_end(prefix + _descending(query.before))
             if query.id is not None:
                 prefix += _descending(query.id)
+
         async for entry in Scan(self._client, prefix, start=start, expected=query.limit):
-            thread, second, third = entry.key.removeprefix(index).split(b"/")
-            namespace, id_ = (third, second) if index == self._by_thread else (second, third)
+            segments = entry.key.removeprefix(index).split(b"/")
+            if index == self._by_thread:
+                thread, id_, namespace = segments
+            else:
+                thread, namespace, id_ = segments
             address = Address(text_of(thread), text_of(namespace), _id_of(id_))
-            is_earlier = query.before is None or address.id < query.before
-            if is_earlier and query.namespace in (None, address.namespace) and query.id in (None, address.id):
+            if query.matches_address(address):
                 yield address, Summary(*_fields(unpackb(entry.value)))
 
 
@@ -224,3 +246,12 @@ def _fields(decoded: list[Any]) -> list[Any]:
 
 def _writes(value: bytes | None) -> list[Write]:
     return [Write(*_fields(write)) for write in unpackb(value)] if value else []
+
+
+def _merge(stored: Sequence[Write], new: Sequence[Write]) -> list[Write]:
+    by_position = {write.position: write for write in stored}
+    taken = {position for position in by_position if position >= 0}
+    for write in new:
+        if write.position not in taken:
+            by_position[write.position] = write
+    return list(by_position.values())

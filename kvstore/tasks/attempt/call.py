@@ -10,7 +10,7 @@ from typing import Any
 
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.tasks.app import App
-from kvstore.tasks.attempt.group_results import GroupResult
+from kvstore.tasks.attempt.group_results import GroupResult, decode_results
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections, fresh_connections
@@ -36,34 +36,39 @@ class Call:
         on_rate_limit.set(self.attempt._on_outage)
         hooks = self.app.hooks.for_attempt()
         try:
-            with fresh_connections(), around(hooks, self.function, self.attempt) if hooks else nullcontext():
-                self.context = copy_context() if hooks else None
+            hook_scope = around(hooks, self.function, self.attempt) if hooks else nullcontext()
+            with fresh_connections(), hook_scope:
+                if hooks:
+                    self.context = copy_context()
                 encoded = self._encode(self._call())
             return Success(encoded, self.attempt.request(), self.attempt.tasks)
         except BaseException as error:
             return self._failure(error)
 
     async def run_async(self) -> Outcome:
-        """Call a coroutine function."""
+        """Call a coroutine function. A workflow sets `attempt._failure` to replace its function's outcome."""
         attempt = self.attempt
-        self.attempt._payload = self.payload
-        running.set(self.attempt)
-        on_rate_limit.set(self.attempt._on_outage)
+        attempt._payload = self.payload
+        running.set(attempt)
+        on_rate_limit.set(attempt._on_outage)
         hooks = self.app.hooks.for_attempt()
         try:
             check_async_connections()
-            async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():
-                self.context = copy_context() if hooks else None
-                args, kwargs = self._decode()
-                function = partial(self.function.function, *args, **kwargs)
-                encoded = self._encode(await self._limited(function))
-            return attempt._failure or Success(encoded, attempt.request(), attempt.tasks, attempt._received_signals)
+            hook_scope = around_async(hooks, self.function, attempt) if hooks else nullcontext()
+            async with hook_scope:
+                if hooks:
+                    self.context = copy_context()
+                result = await self._limited(self._bind_arguments())
+                encoded = self._encode(result)
+
+            if attempt._failure is not None:
+                return attempt._failure
+            return Success(encoded, attempt.request(), attempt.tasks, attempt._received_signals)
         except BaseException as error:
-            return self.attempt._failure or self._failure(error)
+            return attempt._failure or self._failure(error)
 
     def _call(self) -> object:
-        args, kwargs = self._decode()
-        function = partial(self.function.function, *args, **kwargs)
+        function = self._bind_arguments()
         limit = self.attempt._time_limit
         result = function() if limit is None else limit.run(function)
         if result is not None and asyncio.iscoroutine(result):  # a decorator has hidden the `async def`
@@ -88,9 +93,9 @@ class Call:
             return replace(failure, is_final=True)  # a retry would only repeat the function's effects
         return failure
 
-    def _decode(self) -> tuple[list[Any], dict[str, Any]]:
+    def _bind_arguments(self) -> Callable[[], Any]:
+        """Decode the task's input, and return its function with the arguments filled in."""
         if self.results:
-            self.attempt.results = [
-                self.app.decode_result(*one) if isinstance(one, tuple) else one for one in self.results
-            ]
-        return self.function.decode_arguments(self.payload)
+            self.attempt.results = decode_results(self.app, self.results)
+        args, kwargs = self.function.decode_arguments(self.payload)
+        return partial(self.function.function, *args, **kwargs)

@@ -1,8 +1,9 @@
 """Reads the results of a group for its final task."""
 
 import asyncio
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks import TaskCalls, TaskInfo
@@ -10,6 +11,7 @@ from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.connections import Connected
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
 GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # (task name, encoded result), or an error
@@ -23,34 +25,60 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
     chosen = chosen_ids(last)
     ids = member_ids(last, chosen)
     prefix_of_derived = f"{asked_id(last.id)}/"
-    wanted = set(chosen.values())
-    found: dict[str, GroupResult] = {}
+    user_ids = set(chosen.values())
+    results: dict[str, GroupResult] = {}
 
-    def take(page: list[TaskInfo]) -> None:
-        for one in page:
-            id_ = asked_id(one.id)
-            if one.then == last.id and (id_ in wanted or id_.startswith(prefix_of_derived)):
-                found[id_] = _result(one)
+    def add_if_member(task: TaskInfo) -> None:
+        id_ = asked_id(task.id)
+        has_member_id = id_ in user_ids or id_.startswith(prefix_of_derived)
+        if has_member_id and task.then == last.id:
+            results[id_] = _result(task)
 
-    unread = list(chosen.values())
-    while unread:
-        take([one for one in await asyncio.gather(*[_get(tasks, id_) for id_ in unread[:READS_MAX]]) if one])
-        del unread[:READS_MAX]
+    async for task in _read_by_id(tasks, list(chosen.values())):
+        add_if_member(task)
     # Also list tasks under QUALIFIED_ID, the prefix that the cluster adds if another queue already uses a task's id.
     for prefix in (prefix_of_derived, QUALIFIED_ID):
-        after = prefix if len(found) < last.waits_for else ""
-        while after:
-            page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
-            take(page)
-    if len(found) < last.waits_for:
-        missing = next(id_ for id_ in ids if id_ not in found)
-        # A result is missing. Read its task directly, which raises an error if the user may not read it. Ignore
-        # NotFound, because a group created with the low-level API does not derive its ids from the final task's id.
-        with suppress(NotFound):
-            with suppress(PermissionDenied):
-                await tasks.get(missing)
-            raise PermissionError(f"the group's result {missing} is in a queue that this worker may not read")
-    return [found[id_] for id_ in (ids if chosen else sorted(found)) if id_ in found]
+        if len(results) < last.waits_for:
+            async for task in _read_by_prefix(tasks, prefix):
+                add_if_member(task)
+
+    if len(results) < last.waits_for:
+        missing = next(id_ for id_ in ids if id_ not in results)
+        await _raise_if_hidden(tasks, missing)
+
+    order = ids if chosen else sorted(results)
+    return [results[id_] for id_ in order if id_ in results]
+
+
+def decode_results(app: Connected, results: Sequence[GroupResult]) -> list[Any]:
+    """Decode the results for `current().results`. An error stays in the place of its task's result."""
+    return [app.decode_result(*result) if isinstance(result, tuple) else result for result in results]
+
+
+async def _read_by_id(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[TaskInfo]:
+    for start in range(0, len(ids), READS_MAX):
+        reads = [_get(tasks, id_) for id_ in ids[start : start + READS_MAX]]
+        for task in await asyncio.gather(*reads):
+            if task is not None:
+                yield task
+
+
+async def _read_by_prefix(tasks: TaskCalls, prefix: str) -> AsyncIterator[TaskInfo]:
+    after = prefix
+    while after:
+        page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
+        for task in page:
+            yield task
+
+
+async def _raise_if_hidden(tasks: TaskCalls, id_: str) -> None:
+    """Raise PermissionError if a task exists although it was not listed."""
+    try:
+        with suppress(PermissionDenied):
+            await tasks.get(id_)
+    except NotFound:
+        return  # a group that was created with the low-level API does not derive its ids from the final task's id
+    raise PermissionError(f"the group's result {id_} is in a queue that this worker may not read")
 
 
 def _result(task: TaskInfo) -> GroupResult:
@@ -58,7 +86,9 @@ def _result(task: TaskInfo) -> GroupResult:
         return task.name, task.result
     if task.state == "cancelled":
         return TaskCancelled(task.id)
-    return TaskFailed(task.error if task.state == "failed" else f"the task {task.id} is being retried")
+    if task.state == "failed":
+        return TaskFailed(task.error)
+    return TaskFailed(f"the task {task.id} is being retried")
 
 
 async def _get(tasks: TaskCalls, id_: str) -> TaskInfo | None:

@@ -13,13 +13,14 @@ def label_records() -> None:
 
     The attributes have a prefix, because `logging` raises an error if a key of `extra` is already an attribute.
     """
-    make = logging.getLogRecordFactory()
+    make_record = logging.getLogRecordFactory()
 
     def labelled(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = make(*args, **kwargs)
+        record = make_record(*args, **kwargs)
         attempt = running.get(None)
-        values = ("", "", 0) if attempt is None else (attempt.id, attempt.name, attempt.number)
-        record.kvstore_task_id, record.kvstore_task_name, record.kvstore_task_attempt = values
+        record.kvstore_task_id = attempt.id if attempt else ""
+        record.kvstore_task_name = attempt.name if attempt else ""
+        record.kvstore_task_attempt = attempt.number if attempt else 0
         return record
 
     logging.setLogRecordFactory(labelled)

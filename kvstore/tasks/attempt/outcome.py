@@ -48,18 +48,23 @@ class Failure:
     def of(error: BaseException) -> "Failure":
         """Build the failure for an exception, even for one that cannot be formatted."""
         errors = leaves(error)
-        delays = [getattr(one, "after", None) for one in errors if isinstance(one, Retry)]
-        is_throttled = all(isinstance(one, RateLimited | NoSpace) for one in errors)
+        retries = [leaf for leaf in errors if isinstance(leaf, Retry)]
+        is_throttled = all(isinstance(leaf, RateLimited | NoSpace) for leaf in errors)
         return Failure(
             stored_error(error),
             full_traceback(error, LOGGED_LENGTH_MAX),
-            is_final=any(isinstance(one, NonRetryable | RequestTooLarge) for one in errors),
+            is_final=any(isinstance(leaf, NonRetryable | RequestTooLarge) for leaf in errors),
             is_released=is_throttled,
             is_throttled=is_throttled,
-            delay=max([one for one in delays if isinstance(one, int | float)], default=None),
-            is_requested=len(delays) == len(errors),
+            delay=_longest_delay(retries),
+            is_requested=len(retries) == len(errors),
             exception=error,
         )
+
+    @property
+    def summary(self) -> str:
+        """The last line of the error, which names the exception if the error is a traceback."""
+        return self.error.rstrip().rpartition("\n")[2]
 
 
 Outcome: TypeAlias = Success | Failure
@@ -69,12 +74,17 @@ STOPPED: Final = Failure("the attempt was stopped")
 
 def leaves(error: BaseException) -> list[BaseException]:
     """Return the exception itself, or the members of an exception group such as `asyncio.TaskGroup` raises."""
-    found = []
-    left = [error]
-    while left:
-        one = left.pop()
-        if isinstance(one, BaseExceptionGroup) and not isinstance(one, NonRetryable | Retry):
-            left += one.exceptions
+    members = []
+    unvisited = [error]
+    while unvisited:
+        member = unvisited.pop()
+        if isinstance(member, BaseExceptionGroup) and not isinstance(member, NonRetryable | Retry):
+            unvisited += member.exceptions
         else:
-            found.append(one)
-    return found
+            members.append(member)
+    return members
+
+
+def _longest_delay(retries: Sequence[Retry]) -> float | None:
+    delays = [getattr(retry, "after", None) for retry in retries]  # a subclass may not call the constructor
+    return max([delay for delay in delays if isinstance(delay, int | float)], default=None)

@@ -16,7 +16,7 @@ def on_stop_signals(handler: Callable[[], object]) -> None:
     A process that a task forks gets the default handlers back, because `multiprocessing` stops its processes with
     SIGTERM.
     """
-    ours = os.getpid()
+    worker_pid = os.getpid()
     forking = threading.local()
 
     # Block the signals during a fork, because Python would discard one that arrives right after it.
@@ -27,7 +27,7 @@ def on_stop_signals(handler: Callable[[], object]) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def reset() -> None:
-        if os.getppid() == ours:
+        if os.getppid() == worker_pid:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.signal(signal.SIGINT, signal.default_int_handler)

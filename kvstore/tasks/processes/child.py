@@ -1,8 +1,6 @@
-"""The worker's pool of child processes, in which a hung task can be killed and a crash affects no other task."""
+"""A child process as its worker sees it. child_main.py is the other side."""
 
 import asyncio
-import inspect
-import multiprocessing.spawn
 import os
 import pickle
 import signal
@@ -14,16 +12,13 @@ from contextlib import closing, suppress
 from typing import Any, Final, final
 
 from kvstore.client import tracing
-from kvstore.common.transactions import txn_of
-from kvstore.pb.tasks_pb2 import TaskCompleteRequest
-from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
-from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes import guard
-from kvstore.tasks.processes.child_main import LENGTH, Finished, Outage, Run, Setup, Stopping, encode
 from kvstore.tasks.processes.child_output import ChildOutput
 from kvstore.tasks.processes.loading import Load
+from kvstore.tasks.processes.messages import LENGTH, Finished, Outage, Run, Setup, Stopping, encode, unpack_outcome
 
 LOAD_SECONDS: Final = 600.0  # the time that a child has to import the app and run the process hooks
 EXIT_SECONDS: Final = 5.0  # the time that an idle child has to finish its hooks and exit
@@ -39,19 +34,19 @@ class Child:
         self.memory = 0
         self.is_ready = False  # the child has responded to the last request, and can take another
         self._is_interrupted = False
-        self._socket, theirs = socket.socketpair()
+        self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
         self._unsent = encode(setup)
-        arguments = [str(os.getpid()), str(theirs.fileno()), *map(str, sys.path)]
+        arguments = [str(os.getpid()), str(child_socket.fileno()), *map(str, sys.path)]
         self._output = ChildOutput()
-        with theirs, closing(self._output):
+        with child_socket, closing(self._output):
             self._output.open()
             self._guard = subprocess.Popen(
                 [sys.executable, "-P", guard.__file__, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=self._output.stdout,
                 stderr=self._output.stderr,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_socket.fileno()],
                 start_new_session=True,  # a signal to the worker's process group must not end the attempt
             )
 
@@ -68,28 +63,22 @@ class Child:
             return await self._died()
 
     async def run(self, call: Call, on_outage: Callable[[], None], stopping: asyncio.Event | None = None) -> Outcome:
-        """stopping: tell the child when this is set, so that it hands its workflow run over."""
+        """Run an attempt of the function that the child has loaded.
 
-        async def tell(event: asyncio.Event) -> None:
-            await event.wait()
-            with suppress(OSError):
-                await self._send(Stopping())
-
+        stopping: notify the child when this is set, so that it hands its workflow run over.
+        """
         attempt = call.attempt
-        telling = None
+        task = attempt._task.SerializeToString()
+        trace_context = {} if tracing.tracer() is None else tracing.carrier()
+        notifying = None
         try:
-            await self._send(
-                Run(
-                    attempt._task.SerializeToString(),
-                    attempt.number,
-                    attempt.token,
-                    call.results,
-                    attempt._limits,
-                    {} if tracing.tracer() is None else tracing.carrier(),
-                )
-            )
-            telling = None if stopping is None else asyncio.create_task(tell(stopping))
-            while not isinstance(message := await self._receive(), Finished):
+            await self._send(Run(task, attempt.number, attempt.token, call.results, attempt._limits, trace_context))
+            if stopping is not None:
+                notifying = asyncio.create_task(self._notify_of_stop(stopping))
+            while True:
+                message = await self._receive()
+                if isinstance(message, Finished):
+                    break
                 if isinstance(message, Outage):
                     on_outage()
                 else:
@@ -97,16 +86,18 @@ class Child:
         except (EOFError, ConnectionError):
             return await self._died()
         finally:
-            if telling is not None:
-                telling.cancel()
+            if notifying is not None:
+                notifying.cancel()
+
         self.attempts += 1
         self.memory = message.memory
         self.is_ready = not self._is_interrupted
-        if isinstance(message.outcome, Failure):
-            return message.outcome
-        request = TaskCompleteRequest.FromString(message.outcome)
-        received = request.received_signals if request.HasField("received_signals") else None
-        return Success(request.result, txn_of(request), request.tasks, received)
+        return unpack_outcome(message.outcome)
+
+    async def _notify_of_stop(self, stopping: asyncio.Event) -> None:
+        await stopping.wait()
+        with suppress(OSError):
+            await self._send(Stopping())
 
     async def end(self) -> None:
         """Stop the child, and wait until it and all its descendants have exited.
@@ -168,87 +159,3 @@ class Child:
                 raise EOFError
             data += part
         return data
-
-
-@final
-class Children:
-    """Starts child processes on demand, reuses them, and replaces those that have died or reached a limit."""
-
-    def __init__(
-        self,
-        app: App,
-        *,
-        runs_plain_functions: bool,
-        max_tasks: int,
-        max_memory: int,
-        initializer: Callable[[], object] | None,
-        entry_point: Callable[[], App] | None,
-    ) -> None:
-        self._app = app
-        self._runs_plain_functions = runs_plain_functions
-        self._max_tasks = max_tasks
-        self._max_memory = max_memory
-        self._initializer = pickle.dumps(initializer)
-        self._entry_point = pickle.dumps(entry_point)
-        self._idle: list[Child] = []
-        self._ending: set[asyncio.Task[None]] = set()
-
-    def runs(self, function: TaskFunction[..., Any]) -> bool:
-        """Return whether the function runs in a child process."""
-        if function.isolated:
-            return True
-        return self._runs_plain_functions and not inspect.iscoroutinefunction(function.function)
-
-    @property
-    def has_unused_limits(self) -> bool:
-        """Whether children have a limit, although no function runs in one."""
-        if self._runs_plain_functions or any(map(self.runs, self._app.functions.values())):
-            return False
-        return bool(self._max_tasks or self._max_memory)
-
-    async def take(self, function: TaskFunction[..., Any]) -> Child | Failure:
-        """Return a child that has loaded the function, or the reason why a new child could not load it."""
-        while True:
-            is_new = not self._idle
-            child = Child(self._setup()) if is_new else self._idle.pop()
-            try:
-                failure = await child.load(function)
-            except BaseException:
-                self._end(child)
-                raise
-            if failure is None:
-                return child
-            self._end(child)
-            if is_new:
-                return failure
-
-    def give_back(self, child: Child) -> None:
-        is_spent = 0 < self._max_tasks <= child.attempts or 0 < self._max_memory <= child.memory
-        if child.is_ready and not is_spent:
-            self._idle.append(child)
-        else:
-            self._end(child)
-
-    async def close(self) -> None:
-        while self._idle:
-            self._end(self._idle.pop())
-        await asyncio.gather(*self._ending)
-
-    def _end(self, child: Child) -> None:
-        if not child.is_ready:
-            child.kill()  # kill it before the failure is reported, so that the next attempt cannot overlap this one
-        ending = asyncio.create_task(child.end())
-        self._ending.add(ending)
-        ending.add_done_callback(self._ending.discard)
-
-    def _setup(self) -> Setup:
-        preparation = multiprocessing.spawn.get_preparation_data("task")
-        preparation["authkey"] = bytes(preparation["authkey"])
-        return Setup(
-            preparation,
-            self._initializer,
-            self._entry_point,
-            self._runs_plain_functions,
-            self._app.hooks.modules,
-            self._app.endpoints,
-        )

@@ -1,12 +1,6 @@
-"""The main loop of a child process, and the messages that it exchanges with its worker.
-
-The worker first sends a `Setup`. For each attempt it then sends a `Load`, to which the child responds with None or a
-`Failure`, and a `Run`. During the run, the child sends any number of progress texts and `Outage`s, and finally a
-`Finished`.
-"""
+"""The main loop of a child process, which runs the attempts that its worker sends (see messages.py)."""
 
 import asyncio
-import copyreg
 import inspect
 import multiprocessing
 import multiprocessing.spawn
@@ -15,23 +9,17 @@ import pickle
 import resource
 import signal
 import socket
-import struct
 import sys
 import threading
-from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
-from dataclasses import dataclass, replace
-from typing import Any, Final, final
+from typing import Any, final
 
 from kvstore.client import tracing
-from kvstore.client.calls.idempotency import Limits
-from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
-from kvstore.pb.tasks_pb2 import Suspension, Task, TaskCompleteRequest
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
-from kvstore.tasks.attempt.group_results import GroupResult
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.attempt.signals import on_stop_signals
@@ -42,58 +30,17 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import around
 from kvstore.tasks.processes.guard import TIME_LIMIT_SIGNAL
 from kvstore.tasks.processes.loading import Load, Loader
+from kvstore.tasks.processes.messages import (
+    LENGTH,
+    Finished,
+    Outage,
+    Run,
+    Setup,
+    Stopping,
+    encode,
+    pack_outcome,
+)
 from kvstore.tasks.workflows.cache import RunCache
-
-LENGTH: Final = struct.Struct("!Q")  # the length prefix of each message
-
-
-@dataclass(frozen=True, slots=True)
-class Setup:
-    preparation: dict[str, Any]  # multiprocessing's data for reproducing the worker's main module and argv
-    initializer: bytes  # a pickled function or None
-    entry_point: bytes  # a pickled function that returns the app, or None
-    is_worker_isolated: bool
-    hook_modules: Sequence[str]
-    endpoints: str | Sequence[str]
-
-
-@dataclass(frozen=True, slots=True)
-class Run:
-    task: bytes  # an encoded Task
-    number: int
-    token: int
-    results: Sequence[GroupResult]
-    limits: Limits
-    trace_context: dict[str, str]
-
-
-@dataclass(frozen=True, slots=True)
-class Stopping:
-    """Tells a child that runs a workflow that the worker is stopping. It is the only message during a run."""
-
-
-@dataclass(frozen=True, slots=True)
-class Outage:
-    """Reports that a client call inside the task function has to wait for the cluster."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finished:
-    outcome: bytes | Failure  # a success is an encoded TaskCompleteRequest
-    memory: int  # the child's resident bytes
-
-
-def _suspension(encoded: bytes) -> Suspension:
-    return Suspension.FromString(encoded)
-
-
-# A `Failure` may hold this message, and pickle cannot find generated classes by their names.
-copyreg.pickle(Suspension, lambda message: (_suspension, (message.SerializeToString(),)))
-
-
-def encode(message: object) -> bytes:
-    data = pickle.dumps(message)
-    return LENGTH.pack(len(data)) + data
 
 
 def serve(descriptor: int) -> None:
@@ -123,7 +70,8 @@ class _Server:
         with self._stack:
             try:
                 while True:
-                    if not isinstance(message := self._receive(), Stopping):
+                    message = self._receive()
+                    if not isinstance(message, Stopping):  # that may arrive just after its run has ended
                         self._serve_one(message)
             except EOFError:
                 self._loop.run(self._run_cache.close())
@@ -133,37 +81,36 @@ class _Server:
         try:
             app, function = self._load(load)
         except BaseException as error:
-            self._send(replace(Failure.of(error), exception=None))
+            self._send(pack_outcome(Failure.of(error)))
             return
         self._send(None)
+
         run: Run = self._receive()
-        task = Task.FromString(run.task)
-        attempt = Attempt(
-            task.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
-        )
-        attempt._limits = run.limits
-        attempt._task = task
-        attempt.name = load.name
-        attempt.failure = FailedTask.of(task)
-        attempt._is_stopping, attempt._run_cache = self._has_message, self._run_cache
-        if task.run_timeout_ms:
-            _interrupt_on_signal(attempt)
-        outcome = self._run(Call(app, function, attempt, task.payload, run.results), run.trace_context)
+        attempt = self._new_attempt(app, load.name, run)
+        call = Call(app, function, attempt, attempt._task.payload, run.results)
+        outcome = self._run(call, run.trace_context)
+
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
         if os.getpid() != self._pid:  # the task has forked, and this is the forked process
-            os._exit(int(isinstance(outcome, Failure)))
-        if isinstance(outcome, Failure):
-            self._send(Finished(replace(outcome, exception=None), _resident_bytes()))
-        else:
-            request = TaskCompleteRequest(
-                result=outcome.result,
-                tasks=outcome.tasks,
-                received_signals=outcome.received_signals,
-                **txn_field(outcome.txn),
-            )
-            self._send(Finished(request.SerializeToString(), _resident_bytes()))
+            os._exit(1 if isinstance(outcome, Failure) else 0)
+        self._send(Finished(pack_outcome(outcome), _resident_bytes()))
+
+    def _new_attempt(self, app: App, name: str, run: Run) -> Attempt:
+        task = Task.FromString(run.task)
+        attempt = Attempt(
+            task.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
+        )
+        attempt.name = name
+        attempt.failure = FailedTask.of(task)
+        attempt._limits = run.limits
+        attempt._task = task
+        attempt._is_stopping = self._has_message
+        attempt._run_cache = self._run_cache
+        if task.run_timeout_ms:
+            _interrupt_on_signal(attempt)
+        return attempt
 
     def _run(self, call: Call, trace_context: dict[str, str]) -> Outcome:
         context = copy_context()
@@ -211,7 +158,8 @@ class _Server:
         header = self._reader.read(LENGTH.size)
         if len(header) < LENGTH.size:
             raise EOFError
-        return pickle.loads(self._reader.read(LENGTH.unpack(header)[0]))
+        (length,) = LENGTH.unpack(header)
+        return pickle.loads(self._reader.read(length))
 
     def _send(self, message: object) -> None:
         with self._sending:

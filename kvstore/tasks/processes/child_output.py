@@ -12,6 +12,8 @@ import threading
 from contextlib import suppress
 from typing import Final, TextIO, final
 
+STDOUT: Final = 1
+STDERR: Final = 2
 LINE_BYTES_MAX: Final = 4 << 20  # a longer line is passed on in pieces
 
 
@@ -25,10 +27,10 @@ class ChildOutput:
         self.stderr: int | None = None
 
     def open(self) -> None:
-        if _may_split(2):
+        if _may_split(STDERR):
             self.stderr = self._forward(sys.__stderr__)
-        if _may_split(1):
-            is_shared = self.stderr is not None and os.path.sameopenfile(1, 2)
+        if _may_split(STDOUT):
+            is_shared = self.stderr is not None and os.path.sameopenfile(STDOUT, STDERR)
             self.stdout = self.stderr if is_shared else self._forward(sys.__stdout__)
 
     def close(self) -> None:

@@ -51,17 +51,26 @@ def _guard(worker: int, child: int) -> NoReturn:
     signal.signal(signal.SIGALRM, check)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
     signal.setitimer(signal.ITIMER_REAL, POLL_SECONDS, POLL_SECONDS)
+
     exited = status = 0
     while exited != child:
         exited, status = os.wait()
     signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL, TIME_LIMIT_SIGNAL, signal.SIGALRM])
     with suppress(OSError):
         os.killpg(child, signal.SIGKILL)
-    while killed := [orphan for orphan in _children() if _kill(orphan)]:
-        for orphan in killed:
-            os.waitpid(orphan, 0)  # the guard then adopts this orphan's children, and kills them in the next round
+    _kill_orphans()
+
     code = os.waitstatus_to_exitcode(status)
     os._exit(code if code >= 0 else SIGNALLED - code)
+
+
+def _kill_orphans() -> None:
+    while True:
+        killed = [orphan for orphan in _children() if _kill(orphan)]
+        if not killed:
+            return
+        for orphan in killed:
+            os.waitpid(orphan, 0)  # the guard then adopts this orphan's children, and kills them in the next round
 
 
 def _kill(process: int) -> bool:
@@ -73,12 +82,17 @@ def _kill(process: int) -> bool:
 
 
 def _children() -> list[int]:
-    found = []
-    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):
+    if sys.platform != "linux":
+        return []
+
+    children = []
+    for name in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
-            if int(file.read().rpartition(b")")[2].split()[1]) == os.getpid():
-                found.append(int(name))
-    return found
+            _, _, after_command = file.read().rpartition(b")")
+            parent = int(after_command.split()[1])
+            if parent == os.getpid():
+                children.append(int(name))
+    return children
 
 
 def _prctl(option: int, value: int) -> None:

@@ -46,8 +46,10 @@ class Keeper:
 
     def announce(self, deadline: float, needs_heartbeats: bool) -> None:
         """Tell the keeper process about an attempt before it starts, since the attempt may block the event loop."""
-        if deadline < self._deadline or needs_heartbeats > self._needs_heartbeats:
-            self._needs_heartbeats |= needs_heartbeats
+        starts_heartbeats = needs_heartbeats and not self._needs_heartbeats
+        if starts_heartbeats:
+            self._needs_heartbeats = True
+        if starts_heartbeats or deadline < self._deadline:
             self.pulse(min(deadline, self._deadline))
 
     def close(self) -> None:

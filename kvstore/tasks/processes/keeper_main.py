@@ -54,8 +54,10 @@ class Watched:
         # Check the parent too, because a process that a task has forked may keep the pipe open after the worker exits.
         if os.getppid() != self.pid:
             os._exit(0)
+        if not self.lease or not self.is_silent:
+            return False
         is_hung = time.monotonic() - self.pulsed_at > BLOCKED_SECONDS_MAX
-        return bool(self.lease) and self.is_silent and not is_hung and not self._is_stopped()
+        return not is_hung and not self._is_stopped()
 
     def interrupt_overdue(self) -> None:
         """If the worker's loop is blocked past an attempt's `run_timeout`, signal the worker to interrupt that task."""
@@ -63,11 +65,15 @@ class Watched:
             os.kill(self.pid, INTERRUPT_SIGNAL)
 
     def _is_stopped(self) -> bool:
+        """Return whether a signal or a debugger has suspended the worker."""
         with suppress(OSError):
             if sys.platform != "linux":
-                return b"T" in subprocess.run(["ps", "-ostate=", f"-p{self.pid}"], capture_output=True).stdout  # noqa: PLW1510
+                ps = subprocess.run(["ps", "-ostate=", f"-p{self.pid}"], capture_output=True, check=False)
+                return b"T" in ps.stdout
             with open(f"/proc/{self.pid}/stat", "rb") as file:
-                return file.read().rpartition(b")")[2].split()[0] in b"Tt"
+                _, _, after_command = file.read().rpartition(b")")
+                state = after_command.split()[0]
+                return state in (b"T", b"t")
         return False
 
 
@@ -75,7 +81,9 @@ def main() -> None:
     # Ignore these signals, because a stopping worker still needs this process during its grace period.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
-    pid, sys.path[:], settings = pickle.load(sys.stdin.buffer)
+
+    pid, import_path, settings = pickle.load(sys.stdin.buffer)
+    sys.path[:] = import_path
     worker = Watched(pid)
     threading.Thread(target=worker.read_pulses, args=(sys.stdin.buffer,), daemon=True).start()
     while not (worker.is_blocked() or worker.needs_heartbeats):

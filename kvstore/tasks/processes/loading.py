@@ -77,9 +77,12 @@ class Loader:
             function = getattr(function, name, None)
         if isinstance(function, TaskFunction):
             return function.app.functions.get(load.name, function) if function.app else function
-        for value in [value for module in modules for value in vars(module).values()]:
-            if type(value) is App and load.name in value.functions:
-                return value.functions[load.name]
+
+        for module in modules:
+            for value in list(vars(module).values()):
+                if type(value) is App and load.name in value.functions:
+                    return value.functions[load.name]
+
         if function is None:
             raise LookupError(f"an isolated task must be importable, but {load.module} has no {load.qualified_name}")
         return TaskFunction(function, load.name, options={})

@@ -51,21 +51,21 @@ async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -
 
 async def _send_heartbeats(stream: WorkStream, worker: Watched) -> None:
     """Send heartbeats until the worker reconnects, which closes this stream, or until it is no longer blocked."""
-    held: dict[int, str] = {}
+    progress: dict[int, str] = {}  # an empty text for each of the worker's attempts, by fencing token
 
     async def read() -> None:
         with suppress(ClientError):
             async for message in stream:
-                held.update({attempt.token: "" for attempt in message.attempts})
+                progress.update({attempt.token: "" for attempt in message.attempts})
                 for token in message.cancelled:
-                    held.pop(token, None)
+                    progress.pop(token, None)
 
     reading = asyncio.create_task(read())
     polls_left = HANDOVER_POLLS
     while polls_left and not reading.done():
         worker.interrupt_overdue()
-        if held:
-            stream.beat(held)
+        if progress:
+            stream.beat(progress)
         await asyncio.wait([reading], timeout=POLL_SECONDS)
         polls_left = HANDOVER_POLLS if worker.is_blocked() else polls_left - 1
     reading.cancel()

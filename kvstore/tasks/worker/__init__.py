@@ -10,7 +10,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
@@ -27,8 +27,8 @@ from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.attempt.outcome import STOPPED, Outcome
 from kvstore.tasks.hooks import Hook, around, around_async, is_async
-from kvstore.tasks.processes.child import Children
 from kvstore.tasks.processes.keeper import Keeper
+from kvstore.tasks.processes.pool import Children
 from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, Job, ReportLinger
 from kvstore.tasks.worker.observers import notify
 from kvstore.tasks.worker.reporter import Reporter, put_back
@@ -97,13 +97,10 @@ class Worker:
         sync_schedules: bool = True,
         metrics_address: str = "",
     ) -> None:
-        for option, count, least in (("concurrency", concurrency, 1), ("prefetch", prefetch, 0)):
-            if not isinstance(count, int) or count < least:
-                raise InvalidOption(f"{option} must be a whole number of at least {least}, not {count!r}")
-        if isinstance(queues, str):  # otherwise each letter would count as a queue
-            queues = [name.strip() for name in queues.split(",") if name.strip()]
+        _check_count("concurrency", concurrency, minimum=1)
+        _check_count("prefetch", prefetch, minimum=0)
         self._app = app
-        self._queues = list(queues) or sorted({one.queue for one in app.functions.values()}) or ["default"]
+        self._queues = _queue_names(app, queues)
         self._concurrency = concurrency
         self._prefetch = prefetch
         self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
@@ -168,9 +165,7 @@ class Worker:
     async def run(self) -> None:
         """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
         label_records()
-        plain = [name for name, one in self._app.functions.items() if not inspect.iscoroutinefunction(one.function)]
-        if plain and any(map(is_async, self._app.hooks.task)):
-            log.warning("asynchronous task hooks do not run around plain functions", functions=plain)
+        self._warn_of_skipped_hooks()
         serving = nullcontext() if self._metrics is None else self._metrics.serving()
         with serving, around(self._app.hooks.process), self._runner.interrupting():
             async with around_async(self._app.hooks.worker):
@@ -182,6 +177,12 @@ class Worker:
                 finally:
                     self._keeper.close()
                     await self._runner.close()
+
+    def _warn_of_skipped_hooks(self) -> None:
+        functions = self._app.functions
+        plain = [name for name, task in functions.items() if not inspect.iscoroutinefunction(task.function)]
+        if plain and any(map(is_async, self._app.hooks.task)):
+            log.warning("asynchronous task hooks do not run around plain functions; use a plain hook", functions=plain)
 
     def _warn_of_ineffective_options(self) -> None:
         declared = {function.queue for function in self._app.functions.values()}
@@ -209,13 +210,13 @@ class Worker:
             self._outage_since = time.monotonic()
             log.warning("cluster is unreachable; retrying", reason=error.message)
         elif error is None and self._outage_since is not None:
-            log.warning("cluster is reachable again", seconds=round(time.monotonic() - self._outage_since, 1))
+            log.info("cluster is reachable again", seconds=round(time.monotonic() - self._outage_since, 1))
             self._outage_since = None
 
     async def _sync_schedules(self) -> None:
         try:
             deleted = await self._app.sync_schedules()
-            (log.warning if deleted else log.info)("schedules synchronized", app=self._app.name, deleted=deleted)
+            log.info("schedules synchronized", app=self._app.name, deleted=deleted)
             self._must_sync = False
         except (NoSpace, QuotaExceeded) as error:  # start anyway, because the worker is needed to free the space
             log.error("could not store the app's schedules", reason=error.message)
@@ -239,7 +240,9 @@ class Worker:
             self._jobs.clear()
 
     def _capacity(self) -> int:
-        return 0 if self.is_stopping or self.abandoned >= ABANDONED_MAX else self._concurrency + self._prefetch
+        if self.is_stopping or self.abandoned >= ABANDONED_MAX:
+            return 0
+        return self._concurrency + self._prefetch
 
     def _registration(self) -> tuple[list[str], int]:
         """Return the queues to take tasks from, and the number of attempts to hold.
@@ -266,18 +269,23 @@ class Worker:
                 stream.set_capacity(capacity, queues)
                 if not self._capacity():
                     log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)
+
             due = time.monotonic() + HEARTBEAT_SECONDS
             await asyncio.sleep(HEARTBEAT_SECONDS)
-            if (late := time.monotonic() - due) > BLOCKED_WARNING_SECONDS:
+            late = time.monotonic() - due
+            if late > BLOCKED_WARNING_SECONDS:
                 log.warning("worker was blocked; run CPU-bound or blocking tasks isolated", seconds=round(late, 1))
 
     def _beat(self, stream: WorkStream) -> None:
         progress = {}
+        stalled = []  # the attempts whose `run_timeout` the cluster must not enforce
         for token, job in self._jobs.items():
             progress[token] = job.progress
             job.progress = ""
-        timed = [(token, job) for token, job in self._jobs.items() if job.deadline < math.inf]
-        stream.beat(progress, [token for token, job in timed if job.is_reporting or job.has_met_outage])
+            waits_for_cluster = job.is_reporting or job.has_met_outage
+            if waits_for_cluster and job.deadline < math.inf:
+                stalled.append(token)
+        stream.beat(progress, stalled)
         self._beaten_at = time.monotonic()
 
     def _beat_faster(self, stream: WorkStream, job: Job) -> None:
@@ -310,13 +318,13 @@ class Worker:
         empty_polls = 0
         while empty_polls < EMPTY_POLLS and not self.is_stopping:
             await asyncio.sleep(POLL_SECONDS)
-            empty_polls = 0 if self._jobs or await self._has_backlog() else empty_polls + 1
+            if self._jobs or await self._has_backlog():
+                empty_polls = 0
+            else:
+                empty_polls += 1
+
         if empty_polls == EMPTY_POLLS and any(self._undone.values()):
             log.warning("stopping although the queues have dead letters or paused tasks", counts=self._undone)
-        for queue in self._queues if empty_polls == EMPTY_POLLS else ():
-            with suppress(ClientError):
-                for blocked in (await self._app.client.tasks.find(queue, "blocked", limit=1))[0]:
-                    log.warning("stopping although a group's final task is blocked", queue=queue, task=blocked.id)
         self.stop()
 
     async def _has_backlog(self) -> bool:
@@ -324,8 +332,11 @@ class Worker:
             queues = await self._app.client.tasks.queues(*self._queues)
         except (Unavailable, Overloaded):
             return True
-        self._undone = {one.name: one.dead + one.waiting + one.delayed for one in queues}
-        return any(one.running or ((one.waiting or one.delayed) and not one.paused) for one in queues)
+
+        self._undone = {queue.name: queue.dead + queue.waiting + queue.delayed for queue in queues}
+        if any(queue.running for queue in queues):
+            return True
+        return any(queue.waiting or queue.delayed for queue in queues if not queue.paused)
 
     async def _read(self, session: Session, stream: WorkStream) -> None:
         async for message in stream:
@@ -338,27 +349,29 @@ class Worker:
         client = self._app.client
         # A program may set a tracer provider or add a hook at any time. Looking once per batch keeps short tasks cheap.
         self._runner.is_tracing = tracing.tracer() is not None
-        self._outcome_hooks = [*self._app.hooks.outcome, *([self._metrics.observe] if self._metrics else [])]
+        self._outcome_hooks = [*self._app.hooks.outcome]
+        if self._metrics is not None:
+            self._outcome_hooks.append(self._metrics.observe)
+
         for assigned in message.attempts:
             token = assigned.token
-            if token not in self._jobs:  # assignments are resent after a reconnect
-                job = self._jobs[token] = Job(client, assigned, assigned.task, must_confirm(assigned), stopped=stopped)
-                # Batching delays the report. If the start is recorded, a crash in that delay would use up a retry.
-                if not job.must_confirm:
-                    job.linger = linger
-                    linger.running += 1
-                task = create_task(self._handle(session, stream, job))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
-                if job.task.heartbeat_timeout_ms:
-                    self._beat_faster(stream, job)
+            if token in self._jobs:  # assignments are resent after a reconnect
+                continue
+            job = Job(client, assigned, assigned.task, must_confirm(assigned), stopped=stopped)
+            self._jobs[token] = job
+            # Batching delays the report. If the start is recorded, a crash in that delay would use up a retry.
+            if not job.must_confirm:
+                job.linger = linger
+                linger.running += 1
+            task = create_task(self._handle(session, stream, job))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            if job.task.heartbeat_timeout_ms:
+                self._beat_faster(stream, job)
+
         for token in message.cancelled:
-            if held := self._jobs.get(token):
-                # The cluster's timer starts before ours, so treat a cancellation near the deadline as a run timeout.
-                if time.monotonic() > held.deadline - HEARTBEAT_SECONDS:
-                    held.time_out()
-                else:
-                    held.stop(STOPPED if held.started_at else NOT_STARTED)
+            if token in self._jobs:
+                _stop_cancelled(self._jobs[token])
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         stall = None
@@ -401,6 +414,30 @@ class Worker:
         finally:
             job.runs_in = None
             task.uncancel()
+
+
+def _check_count(option: str, count: object, *, minimum: int) -> None:
+    if not isinstance(count, int) or count < minimum:
+        raise InvalidOption(f"{option} must be a whole number of at least {minimum}, not {count!r}")
+
+
+def _queue_names(app: App, queues: Sequence[str]) -> list[str]:
+    if isinstance(queues, str):  # otherwise each letter would count as a queue
+        queues = [name.strip() for name in queues.split(",") if name.strip()]
+    names = list(queues)
+    if not names:
+        names = sorted({function.queue for function in app.functions.values()})
+    return names or ["default"]
+
+
+def _stop_cancelled(job: Job) -> None:
+    # The cluster's timer starts before ours, so treat a cancellation near the deadline as a run timeout.
+    if time.monotonic() > job.deadline - HEARTBEAT_SECONDS:
+        job.time_out()
+    elif job.started_at:
+        job.stop(STOPPED)
+    else:
+        job.stop(NOT_STARTED)
 
 
 async def _expire(session: Session) -> None:

@@ -39,7 +39,10 @@ def run_worker(
 
     async def work() -> None:
         async with worker._app:
-            await (_run_batch(worker) if is_batch else worker.run())
+            if is_batch:
+                await _run_batch(worker)
+            else:
+                await worker.run()
 
     if threading.current_thread() is threading.main_thread():  # no other thread can set signal handlers
         on_stop_signals(on_signal)
@@ -79,7 +82,9 @@ async def _run_batch(worker: Worker) -> None:
 
 async def _has_work(worker: Worker) -> bool:
     for queue in await worker._app.client.tasks.queues():
+        if queue.name not in worker._queues:
+            continue
         is_due = queue.waiting and not queue.paused
-        if queue.name in worker._queues and (queue.running or is_due):
+        if queue.running or is_due:
             return True
     return False

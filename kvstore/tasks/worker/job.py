@@ -12,6 +12,7 @@ from kvstore.client.tracing import Span
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
+from kvstore.tasks.change import do_nothing
 
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
@@ -35,10 +36,13 @@ class ReportLinger:
         if not self.running:
             if self._over is not None:
                 self._over.set()
-        elif (left := self._until - time.monotonic()) > 0:
+            return
+
+        seconds_left = self._until - time.monotonic()
+        if seconds_left > 0:
             if self._over is None:
                 self._over = asyncio.Event()
-                asyncio.get_running_loop().call_later(left, self._over.set)
+                asyncio.get_running_loop().call_later(seconds_left, self._over.set)
             await self._over.wait()
 
 
@@ -55,8 +59,8 @@ class Job:
     has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
     is_held_back: bool = False  # the cluster has had no room for the outcome
-    report_stall: Callable[[], object] = bool  # tells the cluster to stop enforcing the run timeout
-    on_append: Callable[[], object] = bool
+    report_stall: Callable[[], object] = do_nothing  # tells the cluster to stop enforcing the run timeout
+    on_append: Callable[[], object] = do_nothing  # called after each new entry of a workflow's journal
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # the asyncio task that `stop` cancels; None while reporting

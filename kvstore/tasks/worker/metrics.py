@@ -1,33 +1,25 @@
-"""A worker's HTTP server, with Prometheus metrics at /metrics and a liveness probe at /livez."""
+"""A worker's Prometheus metrics at /metrics, and its liveness probe at /livez."""
 
 import asyncio
-import re
-import socket
-import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Final, final
 
 from kvstore.client.durations import InvalidOption
-from kvstore.client.logs import Logger, log_once
-from kvstore.rpc.address import split
 from kvstore.tasks.hooks import AttemptOutcome
-
-log = Logger("kvstore.tasks.worker")
+from kvstore.tasks.worker.http import serve_http
 
 BUCKETS: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
 LOOP_SECONDS: Final = 2.0  # the time in which the event loop must respond to a probe
-CLIENT_SECONDS: Final = 10.0  # the time after which an idle connection is closed
-POLL_SECONDS: Final = 0.1  # how often the server checks whether it should stop
 
 
 @final
 class Metrics:
-    """The server has threads of its own, so that it responds while a task blocks the event loop.
+    """Counts a worker's attempts, and responds to scrapes and probes.
 
-    functions: the app's. gauges: functions that return a value, by name and description.
+    functions: the app's task functions, by name.
+    gauges: functions that return a value, by name and description.
     problem: returns why the worker should be restarted, or "".
     """
 
@@ -67,62 +59,19 @@ class Metrics:
 
     def _respond(self, path: str, loop: asyncio.AbstractEventLoop) -> tuple[int, bytes]:
         if path == "/metrics":
-            text = self._text()
-            isolated = tuple(name for name, one in [*self._functions.items()] if getattr(one, "isolated", False))
-            if isolated and re.search(rb"(?m)^# TYPE (?!kvstore_|python_|process_)", text):
-                log_once(log, "the app's metrics omit what isolated tasks record", functions=isolated)
-            return 200, text
+            return 200, self._text()
         if path != "/livez":
             return 404, b"a worker serves /metrics and /livez\n"
-        turned = threading.Event()
-        loop.call_soon_threadsafe(turned.set)
-        problem = self._problem() if turned.wait(LOOP_SECONDS) else "the event loop is blocked"
-        return 503 if problem else 200, f"{problem or 'ok'}\n".encode()
 
-    @contextmanager
-    def serving(self) -> Iterator[None]:
+        has_turned = threading.Event()
+        loop.call_soon_threadsafe(has_turned.set)
+        if not has_turned.wait(LOOP_SECONDS):
+            return 503, b"the event loop is blocked\n"
+        if problem := self._problem():
+            return 503, f"{problem}\n".encode()
+        return 200, b"ok\n"
+
+    def serving(self) -> AbstractContextManager[None]:
         """Serve during the block. Raises `InvalidOption` if the address cannot be used."""
-        respond = self._respond
         loop = asyncio.get_running_loop()
-        address = self._address
-        if not re.fullmatch(r"[^/]*:[0-9]{1,5}", str(address)) or split(address)[1] >= 2**16:
-            raise InvalidOption(f"the metrics address must be HOST:PORT, such as 127.0.0.1:9464, not {address!r:.200}")
-        host, port = split(address)
-        if host == "0.0.0.0" and socket.has_dualstack_ipv6():  # as for a member, this means IPv6 too
-            host = "::"
-
-        class Handler(BaseHTTPRequestHandler):
-            timeout = CLIENT_SECONDS
-
-            def do_GET(self) -> None:
-                status, body = respond(self.path.partition("?")[0], loop)
-                self.send_response(status)
-                self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-                self.send_header("Content-Length", str(len(body)))
-                self.end_headers()
-                if self.command != "HEAD":
-                    self.wfile.write(body)
-
-            def do_HEAD(self) -> None:
-                self.do_GET()
-
-            def log_message(self, *_: object) -> None:
-                pass
-
-        class Server(ThreadingHTTPServer):
-            address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-
-            def handle_error(self, *_: object) -> None:
-                if not isinstance(error := sys.exception(), OSError):  # a client may hang up at any time
-                    log.error("could not serve metrics", exc_info=error)
-
-        try:
-            server = Server((host, port), Handler)
-        except OSError as error:
-            raise InvalidOption(f"cannot serve metrics at {address}: {error.strerror}") from None
-        with server:
-            threading.Thread(target=server.serve_forever, args=[POLL_SECONDS], name="metrics", daemon=True).start()
-            try:
-                yield
-            finally:
-                server.shutdown()
+        return serve_http(self._address, lambda path: self._respond(path, loop))

@@ -1,6 +1,7 @@
-"""Tells an attempt's outcome to the app's hooks, to the worker's metrics and to the attempt's span."""
+"""Passes an attempt's outcome to the app's hooks, to the worker's metrics and to the attempt's span."""
 
 from collections.abc import Sequence
+from contextvars import Context
 
 from kvstore.client import tracing
 from kvstore.client.calls.context import on_rate_limit
@@ -26,49 +27,84 @@ def start_span(job: Job) -> None:
 
 
 def notify(hooks: Sequence[Hook], job: Job) -> None:
-    task = job.task
+    """Call the outcome hooks, and end the attempt's span."""
+    outcome = _outcome(job)
+    if job.call is not None and job.call.context is not None:
+        _adopt_variables(job.call.context)
+
+    for hook in hooks:
+        try:
+            hook(outcome)
+        except (Exception, SystemExit):
+            log.exception("outcome hook failed", task=outcome.id, name=outcome.name)
+
+    if job.span is not None:
+        _end_span(job, outcome)
+
+
+def _adopt_variables(context: Context) -> None:
+    """Let the outcome hooks see what the task hooks have set. This changes only the job's own asyncio task."""
+    for variable, value in context.items():
+        if variable not in (running, on_rate_limit):  # the attempt is over, so `current()` must fail
+            variable.set(value)
+
+
+def _end_span(job: Job, outcome: AttemptOutcome) -> None:
+    span = job.span
+    span.set_attribute("kvstore.outcome", outcome.kind)
+    if job.failure is not None and job.failure.suspension is not None:
+        span.set_attribute("kvstore.waits_for", job.failure.suspension.reason)
+    if outcome.is_failure:
+        tracing.set_error(span, outcome.exception or outcome.error, outcome.kind)
+    span.end()
+
+
+def _outcome(job: Job) -> AttemptOutcome:
     failure = job.failure
     if failure is LEASE_LOST and not job.started_at:
         failure = NOT_STARTED
-    outcome = AttemptOutcome(
+
+    kind: OutcomeKind = "completed"
+    error = ""
+    exception = None
+    if failure is not None:
+        kind = _kind(job, failure)
+        error = failure.step_error or failure.error
+        exception = failure.exception
+
+    task = job.task
+    return AttemptOutcome(
         id=task.id,
         name=task.name,
         queue=task.queue,
         number=job.assigned.number,
         headers={header.name: header.value for header in task.headers},
-        kind="completed" if failure is None else _kind(job, failure),
+        kind=kind,
         state=job.state,
         seconds=job.seconds,
-        error="" if failure is None else failure.step_error or failure.error,
-        exception=None if failure is None else failure.exception,
+        error=error,
+        exception=exception,
     )
-    if job.call is not None and job.call.context is not None:
-        for variable, value in job.call.context.items():  # this changes only the job's asyncio task, which ends here
-            if variable not in (running, on_rate_limit):  # the attempt is over, so `current()` must fail
-                variable.set(value)
-    for hook in hooks:
-        try:
-            hook(outcome)
-        except (Exception, SystemExit):
-            log.exception("outcome hook failed", task=task.id, name=task.name)
-    if job.span is not None:
-        job.span.set_attribute("kvstore.outcome", outcome.kind)
-        if failure is not None and failure.suspension is not None:
-            job.span.set_attribute("kvstore.waits_for", failure.suspension.reason)
-        if outcome.is_failure:
-            tracing.set_error(job.span, outcome.exception or outcome.error, outcome.kind)
-        job.span.end()
 
 
 def _kind(job: Job, failure: Failure) -> OutcomeKind:
     if job.state == "cancelled" or failure.is_cancelled:
         return "cancelled"
     if failure.is_released:
-        return "released" if failure.suspension is None else "step_failed" if failure.step_error else "suspended"
+        return _released_kind(failure)
     if failure.kind is not None:
         return failure.kind
     if job.started_at + job.seconds > job.deadline:  # the function blocked the event loop, and was interrupted
         return "timed_out"
     if failure.error == STOPPED.error:
         return "lost"
-    return "retry" if failure.is_requested and job.state != "failed" else "raised"
+    is_retried_on_request = failure.is_requested and job.state != "failed"
+    return "retry" if is_retried_on_request else "raised"
+
+
+def _released_kind(failure: Failure) -> OutcomeKind:
+    if failure.suspension is None:
+        return "released"
+    if failure.step_error:
+        return "step_failed"
+    return "suspended"

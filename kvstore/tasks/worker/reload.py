@@ -61,14 +61,16 @@ class Sources:
     def _wait_for_change(self) -> None:
         while not (changed := _stamps() ^ self._stamps):
             time.sleep(POLL_SECONDS)
-        log.info("source code changed; restarting", file=min(changed)[0])
+        path, _mtime = min(changed)
+        log.info("source code changed; restarting", file=path)
 
 
 def _stamps() -> set[tuple[str, int]]:
-    found = set()
-    for directory, below, files in os.walk(_DIRECTORY):
-        below[:] = [name for name in below if not name.startswith(".") and name not in IGNORED]
+    """Return the path and the modification time of each Python file."""
+    stamps = set()
+    for directory, subdirectories, files in os.walk(_DIRECTORY):
+        subdirectories[:] = [name for name in subdirectories if not name.startswith(".") and name not in IGNORED]
         for path in [os.path.join(directory, name) for name in files if name.endswith(".py")]:
             with suppress(OSError):  # an editor is replacing the file
-                found.add((path, os.stat(path).st_mtime_ns))
-    return found
+                stamps.add((path, os.stat(path).st_mtime_ns))
+    return stamps

@@ -27,7 +27,7 @@ from kvstore.client.recipes.session import Session
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure, Outcome, Success
+from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, STOPPED, Failure, Outcome, Success
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.task_log import TaskLog
 
@@ -56,18 +56,25 @@ class Reporter:
 
     async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
         """Report an outcome, retrying through outages until the cluster has it or the attempt is reassigned."""
-        failure = job.failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
+        failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
+        job.failure = failure
         if failure is None:
             job.state = "done"
             self._log.completed(job)
             return
+
+        if failure.is_throttled:
+            failure = put_back(job, failure.error)
         try:
-            await self._fail(session, job, put_back(job, failure.error) if failure.is_throttled else failure)
+            await self._fail(session, job, failure)
         except SessionExpired:
             pass
         except PreconditionFailed:  # the cluster has ended the attempt itself, as it usually does at a timeout
             with suppress(ClientError):
                 job.state = (await job.client.tasks.get(job.task.id, timeout=RETRY_SECONDS)).state
+
+        if failure.error == STOPPED.error:
+            self._log.stopped(job)
         if job.state == "failed":
             self._log.dead_lettered(job)
 
@@ -86,12 +93,8 @@ class Reporter:
         )
         try:
             response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped, Unauthenticated))
-        except ClientError as refused:
-            is_final = isinstance(refused, RequestTooLarge | TooManyOperations | DuplicateKey)
-            text = f"the cluster rejected the task's completion: {refused.message}"
-            is_lost = isinstance(refused, StaleAttempt | SessionExpired)
-            is_final |= len(success.tasks) > TASKS_MAX
-            return Failure(shorten(text, ERROR_LENGTH_MAX), is_final=is_final, kind="lost" if is_lost else "refused")
+        except ClientError as error:
+            return _rejection(error, success)
         except Exception as error:  # the task has put something into `current()` that cannot be encoded
             return replace(Failure.of(error), is_final=isinstance(error, TypeError | ValueError))
         if not response.completed:
@@ -109,41 +112,39 @@ class Reporter:
         """
         id_ = job.task.id
         conditions = hash(frozenset(compare.SerializeToString() for compare in txn.compare))
-        count, before = self._conflicts.pop(id_, (0, None))
+        count, last_conditions = self._conflicts.pop(id_, (0, None))
         self._conflicts[id_] = (count + 1, conditions)
         if len(self._conflicts) > REMEMBERED_MAX:
             del self._conflicts[next(iter(self._conflicts))]
-        if conditions == before or count >= CONFLICTS_MAX:
+        if conditions == last_conditions or count >= CONFLICTS_MAX:
             return Failure(CONDITION_FALSE, kind="refused")
-        earlier = max(count, job.assigned.releases)
-        delay = _backoff(CONFLICT_SECONDS, earlier - 1) if earlier else 0.0
+        reruns = max(count, job.assigned.releases)
+        delay = _backoff(CONFLICT_SECONDS, reruns - 1) if reruns else 0.0
         return Failure(CONDITION_FALSE, is_released=True, delay=delay)
 
     async def _fail(self, session: Session, job: Job, failure: Failure) -> None:
         if failure.is_released and failure.error == CONDITION_FALSE:
             self._log.conflicted(job)
-        else:
+        elif failure.error != STOPPED.error:  # that is logged after the report, which tells the cause
             self._log.failed(job, failure)
+
         delay = failure.delay if failure.is_released else None
         if delay and self._ignores_delays:
             await asyncio.sleep(min(delay, RETRY_SECONDS))  # the cluster would reassign the task at once, so wait here
-        job.state = await self._retry(
-            session,
-            job,
-            lambda: job.client.tasks.fail(
-                job.task.id,
-                job.assigned.token,
-                failure.error,
-                is_final=failure.is_final,
-                is_released=failure.is_released,
-                is_leaving=failure.is_leaving,
-                delay=failure.delay,
-                is_cancelled=failure.is_cancelled,
-                suspension=failure.suspension,
-                took_ms=int(1000 * job.seconds),
-            ),
-            (ClientError,),
+        call = partial(
+            job.client.tasks.fail,
+            job.task.id,
+            job.assigned.token,
+            failure.error,
+            is_final=failure.is_final,
+            is_released=failure.is_released,
+            is_leaving=failure.is_leaving,
+            delay=failure.delay,
+            is_cancelled=failure.is_cancelled,
+            suspension=failure.suspension,
+            took_ms=int(1000 * job.seconds),
         )
+        job.state = await self._retry(session, job, call, (ClientError,))
         if delay:
             self._ignores_delays = job.state == "waiting"
 
@@ -154,14 +155,24 @@ class Reporter:
         while True:
             try:
                 return await session.retry(call)
-            except transient as refused:
-                if isinstance(refused, PreconditionFailed | SessionExpired):
+            except transient as error:
+                if isinstance(error, PreconditionFailed | SessionExpired):
                     raise
-                job.is_held_back |= isinstance(refused, RateLimited | NoSpace)
-                self._log.not_reported(job, refused.message)
-                job.set_progress(shorten(f"held back: {refused.message}", PROGRESS_LENGTH_MAX))
+                if isinstance(error, RateLimited | NoSpace):
+                    job.is_held_back = True
+                self._log.not_reported(job, error.message)
+                job.set_progress(shorten(f"held back: {error.message}", PROGRESS_LENGTH_MAX))
             await asyncio.sleep(RETRY_SECONDS)
 
 
-def _backoff(first: float, earlier: int) -> float:
-    return min(first * 2.0 ** min(earlier, 30), DELAY_SECONDS_MAX) * random.uniform(0.5, 1)
+def _rejection(error: ClientError, success: Success) -> Failure:
+    """Return the outcome of an attempt whose completion the cluster has rejected."""
+    text = shorten(f"the cluster rejected the task's completion: {error.message}", ERROR_LENGTH_MAX)
+    is_final = isinstance(error, RequestTooLarge | TooManyOperations | DuplicateKey) or len(success.tasks) > TASKS_MAX
+    is_lost = isinstance(error, StaleAttempt | SessionExpired)
+    return Failure(text, is_final=is_final, kind="lost" if is_lost else "refused")
+
+
+def _backoff(first_seconds: float, doublings: int) -> float:
+    seconds = first_seconds * 2.0 ** min(doublings, 30)
+    return min(seconds, DELAY_SECONDS_MAX) * random.uniform(0.5, 1)

@@ -25,9 +25,10 @@ from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import close_connections
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.processes.child import Child, Children
+from kvstore.tasks.processes.child import Child
 from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.processes.keeper_main import INTERRUPT_SIGNAL
+from kvstore.tasks.processes.pool import Children
 from kvstore.tasks.threads import Threads
 from kvstore.tasks.worker.job import NOT_STARTED, Job
 from kvstore.tasks.worker.observers import start_span
@@ -77,8 +78,11 @@ class Runner:
 
     async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
         """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
-        if job.task.is_workflow and (job.assigned.is_suspect or job.must_confirm or self._slots.locked()):
-            job.assigned.ClearField("journal")  # the run may be cancelled while it waits
+        if job.task.is_workflow:
+            must_wait = job.assigned.is_suspect or job.must_confirm or self._slots.locked()
+            if must_wait:
+                job.assigned.ClearField("journal")  # the run may be cancelled meanwhile, so it must read its journal
+
         if not job.assigned.is_suspect:
             async with self._slots:
                 return await self._prepare_and_run(job, function, session, stream)
@@ -102,13 +106,18 @@ class Runner:
         attempt = Attempt(
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
+        attempt.name = function.name
+        attempt.failure = FailedTask.of(task)
+        attempt._task = task
         attempt._limits = job.client._calls.limits
-        attempt.name, attempt._on_append = function.name, job.on_append
-        attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
-        attempt._task, attempt.failure = task, FailedTask.of(task)
+        attempt._on_append = job.on_append
+        attempt._is_stopping = self._stopping.is_set
+        attempt._run_cache = self._run_cache
         if task.is_workflow and assigned.HasField("journal"):
             attempt._journal = assigned.journal
-        call = job.call = Call(self._app, function, attempt, task.payload, ())
+
+        call = Call(self._app, function, attempt, task.payload, ())
+        job.call = call
         if task.waits_for:
             try:
                 call.results = await session.retry(lambda: group_results(job.client.tasks, task))
@@ -136,7 +145,7 @@ class Runner:
             job.deadline = job.started_at + task.run_timeout_ms / 1000
             timer = asyncio.get_running_loop().call_later(task.run_timeout_ms / 1000, job.time_out)
         if task.heartbeat_timeout_ms:
-            self._keeper.announce(math.inf, True)
+            self._keeper.announce(math.inf, needs_heartbeats=True)
         try:
             if child is not None:
                 return await self._run_in_child(job, call, child)
@@ -171,7 +180,7 @@ class Runner:
             del self._on_loop[call.attempt]
             self.abandoned.discard(call.attempt)
 
-        self._keeper.announce(job.deadline, False)
+        self._keeper.announce(job.deadline, needs_heartbeats=False)
         self._on_loop[call.attempt] = job
         calling = asyncio.create_task(call.run_async())
         calling.add_done_callback(forget)
@@ -182,31 +191,37 @@ class Runner:
             if calling.cancel():
                 self.abandoned.add(call.attempt)
                 await asyncio.wait([calling], timeout=CANCEL_SECONDS)
-            if job.stopped is None or not calling.done() or calling.cancelled():
+            has_outcome = calling.done() and not calling.cancelled()
+            if job.stopped is None or not has_outcome:
                 raise
-            found = calling.result()  # its traceback shows where the function was when it was stopped
-            return found if isinstance(found, Success) else replace(job.stopped, traceback=found.traceback)
+
+            outcome = calling.result()
+            if isinstance(outcome, Success):
+                return outcome
+            # The traceback shows where the function was when it was stopped.
+            return replace(job.stopped, traceback=outcome.traceback)
 
     async def _run_in_thread(self, job: Job, call: Call) -> Outcome:
         loop = asyncio.get_running_loop()
         attempt = call.attempt
         context = copy_context()
-        outcome: asyncio.Future[Outcome] = loop.create_future()
-        limit = attempt._time_limit = TimeLimit() if job.task.run_timeout_ms else None
+        future: asyncio.Future[Outcome] = loop.create_future()
+        limit = TimeLimit() if job.task.run_timeout_ms else None
+        attempt._time_limit = limit
 
         def run() -> "Callable[[], None]":  # without the quotes, it would be evaluated for each task
-            found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
+            outcome = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
             if limit is not None and limit.has_expired:
                 # The exception may have left a connection or other thread-local state half changed.
                 close_connections()
                 self._threads.retire()
             self.in_threads.discard(attempt)
-            return partial(_call_on_loop, loop, finish, found)
+            return partial(_call_on_loop, loop, finish, outcome)
 
-        def finish(found: Outcome) -> None:
+        def finish(outcome: Outcome) -> None:
             self.abandoned.discard(attempt)
-            if not outcome.cancelled():
-                outcome.set_result(found)
+            if not future.cancelled():
+                future.set_result(outcome)
 
         self.in_threads.add(attempt)
         try:
@@ -215,7 +230,7 @@ class Runner:
             self.in_threads.discard(attempt)
             raise
         try:
-            return await outcome
+            return await future
         except BaseException:
             attempt.is_cancelled = True
             if attempt in self.in_threads:
@@ -232,7 +247,9 @@ class Runner:
 
         def interrupt(*_: object) -> None:
             attempt = running.get(None)
-            job = self._on_loop.get(attempt) if attempt is not None and asyncio.current_task() else None
+            if attempt is None or asyncio.current_task() is None:
+                return
+            job = self._on_loop.get(attempt)
             if job is not None and time.monotonic() > job.deadline:
                 raise asyncio.CancelledError(f"{job.timeout_failure().error}, and blocked the event loop")
 

@@ -8,7 +8,7 @@ from typing import Any, final
 import structlog
 
 from kvstore.client.logs import Logger
-from kvstore.tasks.attempt.outcome import STOPPED, Failure
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.worker.job import Job
 
 log = Logger("kvstore.tasks.worker")
@@ -35,21 +35,25 @@ class TaskLog:
             self._routine.info("task succeeded", **_fields(job))
 
     def failed(self, job: Job, failure: Failure) -> None:
-        summary = failure.error.rstrip().rpartition("\n")[2]
+        summary = failure.summary
         if failure.suspension is not None:
             self._routine.info("workflow suspended", **_fields(job), waits_for=failure.suspension.reason)
         elif failure.is_cancelled:
             self._routine.info("workflow cancelled", **_fields(job))
-        elif failure.error == STOPPED.error:
-            log.warning("task stopped; it was cancelled, has timed out or was reassigned", **_fields(job))
+        elif failure.is_leaving:
+            log.info("task put back", **_fields(job), reason=summary)
         elif failure.is_released:
             log.warning("task put back", **_fields(job), reason=summary)
         elif failure.is_requested:
-            log.warning("task asked for a retry", **_fields(job), error=summary, after=failure.delay)
+            log.info("task asked for a retry", **_fields(job), error=summary, after=failure.delay)
         elif failure.traceback:
             log.error("task attempt failed", **_fields(job), error=summary, exception=failure.traceback)
         else:
             log.error("task attempt failed", **_fields(job), error=summary)
+
+    def stopped(self, job: Job) -> None:
+        write = log.info if job.state == "cancelled" else log.warning
+        write("task stopped; it was cancelled, has timed out or was reassigned", **_fields(job))
 
     def dead_lettered(self, job: Job) -> None:
         log.warning("task dead-lettered", **_fields(job))

@@ -30,9 +30,11 @@ class Actions:
         self._order = count()
 
     def add(self, want: Want) -> None:
-        if want.action is not None and want.due_ms:
+        if want.action is None:
+            return
+        if want.due_ms:
             heappush(self._timed, (want.due_ms, next(self._order), want))
-        elif want.action is not None:
+        else:
             self._queue(want)[want] = None
 
     def remove(self, want: Want) -> None:
@@ -59,30 +61,44 @@ class Actions:
     @property
     def due_ms(self) -> int:
         """The log time at which the next action is due, or 0."""
-        while self._timed and (self._timed[0][2].done() or self._timed[0][2].is_interrupted):
+        while self._timed:
+            due_ms, _, want = self._timed[0]
+            if not want.done() and not want.is_interrupted:
+                return due_ms
             heappop(self._timed)
-        return self._timed[0][0] if self._timed else 0
+        return 0
 
     def advance_to(self, now_ms: float) -> None:
+        """Make the actions ready that are due at this log time."""
         while 0 < self.due_ms <= now_ms:
-            want = heappop(self._timed)[2]
+            _, _, want = heappop(self._timed)
             self._queue(want)[want] = None
 
     def start_ready(self, may_start: Callable[[Want], bool]) -> None:
-        for ready, running in ((self.ready_writes, self.writes), (self.ready_steps, self.steps)):
-            chosen: list[Want] = []
-            for want in ready:
-                if len(running) + len(chosen) >= ACTIONS_MAX:
-                    break
-                if may_start(want):
-                    chosen.append(want)
-            for want in chosen:
-                del ready[want]
-                if want.action is not None and not want.done():
-                    context = want.context.copy()
-                    branches = want.operation.branch.branches
-                    context.run(follow_attempt, want.attempt_context, branches.attempt_context)
-                    want.task = self.start(want.action, running, context)
+        """Start the ready actions that `may_start` allows, as far as the limits have room. Writes go first."""
+        if self.ready_writes:
+            self._start_from(self.ready_writes, self.writes, may_start)
+        if self.ready_steps:
+            self._start_from(self.ready_steps, self.steps, may_start)
+
+    def _start_from(
+        self, ready: OrderedDict[Want, None], running: "set[asyncio.Task[object]]", may_start: Callable[[Want], bool]
+    ) -> None:
+        chosen: list[Want] = []
+        for want in ready:
+            if len(running) + len(chosen) >= ACTIONS_MAX:
+                break
+            if may_start(want):
+                chosen.append(want)
+
+        for want in chosen:
+            del ready[want]
+            if want.action is None or want.done():
+                continue
+            context = want.context.copy()
+            branches = want.operation.branch.branches
+            context.run(follow_attempt, want.attempt_context, branches.attempt_context)
+            want.task = self.start(want.action, running, context)
 
     def start(self, action: Action, running: "set[asyncio.Task[object]]", context: Context) -> "asyncio.Task[object]":
         def finished(task: "asyncio.Task[object]") -> None:

@@ -22,8 +22,12 @@ in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=Fa
 
 def is_handling() -> bool:
     """Whether the caller is handling an exception, as compensation does."""
+    if in_handler.get():
+        return True
     run = active.get()
-    return in_handler.get() or (run is not None and sys.exception() not in (None, run.loop.branches.outer_error))
+    if run is None:
+        return False
+    return sys.exception() not in (None, run.loop.branches.outer_error)
 
 
 def branch_context() -> Context:
@@ -36,7 +40,9 @@ def branch_context() -> Context:
 
 def follow_attempt(earlier: Context, later: Context) -> None:
     """Give the current context the variables of a later attempt, except those that the function has set itself."""
-    for variable, value in () if later is earlier else later.items():
+    if later is earlier:
+        return
+    for variable, value in later.items():
         if variable.get(_UNSET) is earlier.get(variable, _UNSET):
             variable.set(value)
 
@@ -73,17 +79,21 @@ class Branch(asyncio.Task[Any]):
         self._parent: Branch | None = parent
         self.branches = branches
         self.counts: dict[object, int] = {}  # of its equal operations, and of its equal children
-        self.id: int = 0 if parent is None else parent.next_id(*_identity(coroutine))
-        self.attempt_context: Context = (branches if parent is None else parent).attempt_context
+        self.id: int = 0
+        self.attempt_context: Context = branches.attempt_context
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.was_thrown_into = False  # it has last been resumed with an exception
         self.awaited: Any = None  # the future on which it is blocked
         self.last_timer: list[int] = []  # the entries of its last asyncio timer that has fired, outside of handlers
         if parent is not None:
+            self.id = parent.next_id(*_identity(coroutine))
+            self.attempt_context = parent.attempt_context
             self._inherit(parent)
+
         self._watched = _Watched(coroutine, self)
         super().__init__(self._watched, loop=loop, name=name, context=context or branch_context())
-        branches.root = branches.root or self
+        if branches.root is None:
+            branches.root = self
         branches.live[self] = None
         branches.live_ids.add(self.id)
         self.add_done_callback(branches.remove)
@@ -94,7 +104,8 @@ class Branch(asyncio.Task[Any]):
 
     def next_id(self, *identity: object) -> int:
         """Return a number for an operation or a child of this branch, which differs for each call."""
-        count = self.counts[identity] = self.counts.get(identity, 0) + 1
+        count = self.counts.get(identity, 0) + 1
+        self.counts[identity] = count
         return short_digest(self.id, identity, count)
 
     def release(self) -> None:
@@ -127,7 +138,9 @@ class Branch(asyncio.Task[Any]):
         return self.line_of(calling_frames())
 
     def blocked_line(self) -> str:
-        return self.line_of([coroutine.cr_frame for coroutine in self._coroutines() if coroutine.cr_frame][::-1])
+        frames = [coroutine.cr_frame for coroutine in self._coroutines() if coroutine.cr_frame]
+        frames.reverse()
+        return self.line_of(frames)
 
     def line_of(self, frames: list[FrameType]) -> str:
         return shown_line([(frame.f_code.co_filename, frame.f_lineno) for frame in user_frames(frames)])
@@ -168,29 +181,40 @@ class Branches:
     def current(self) -> Branch:
         """Return the running branch. A plain callback counts as part of the root."""
         task = asyncio.current_task()
-        found = task if isinstance(task, Branch) else self.root
-        assert found is not None
-        return found
+        if isinstance(task, Branch):
+            return task
+        assert self.root is not None
+        return self.root
 
     def remove(self, branch: Branch) -> None:
         del self.live[branch]
         self.live_ids.discard(branch.id)
         self.outside.discard(branch)
         branch.release()
-        is_late = self.root is not None and self.root is not branch and self.root.done()
-        # Once an exception is retrieved, asyncio does not log it.
-        error = branch.exception() if (is_late or branch.has_failed_before) and not branch.cancelled() else None
-        if is_late and error is not None:
-            self.late_errors.append(error)
+        if branch.cancelled():
+            return
+
+        if self._has_outlived_root(branch):
+            error = branch.exception()
+            if error is not None:
+                self.late_errors.append(error)
+        elif branch.has_failed_before:
+            branch.exception()  # once an exception is retrieved, asyncio does not log it
+
+    def _has_outlived_root(self, branch: Branch) -> bool:
+        if self.root is None or self.root is branch:
+            return False
+        return self.root.done()
 
 
 def _identity(coroutine: Any) -> list[object]:
+    """Return the coroutine's name, and those of its arguments that are text or integers."""
     code = getattr(coroutine, "cr_code", None)
     if code is None:
         return []
     values = inspect.getcoroutinelocals(coroutine)
     arguments = [values.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
-    return [code.co_name, *[one for one in arguments if type(one) in (str, int)]]
+    return [code.co_name, *[argument for argument in arguments if type(argument) in (str, int)]]
 
 
 @final
@@ -240,10 +264,12 @@ class _Watched(Coroutine[Any, Any, Any]):
         except StopIteration:
             raise
         except Exception as error:
-            if (delay := branches.on_error(branch, error)) is None:
+            delay = branches.on_error(branch, error)
+            if delay is None:
                 raise
             self._error = error
             awaited = next(delay.__await__())
+
         branch.awaited = awaited
         if type(awaited) is asyncio.Future:
             branches.outside.add(branch)

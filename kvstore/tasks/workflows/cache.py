@@ -31,9 +31,11 @@ class RunCache:
         journal = run.journal
         branch_bytes = BRANCH_BYTES if run.function.is_async else THREAD_BYTES
         size = journal.size + ENTRY_BYTES * len(journal.entries) + branch_bytes * len(run.loop.branches.live)
-        if len(journal.entries) < ENTRIES_MIN or size > BYTES_MAX or journal.store.id in self._runs:
+        is_worth_keeping = len(journal.entries) >= ENTRIES_MIN and size <= BYTES_MAX
+        if not is_worth_keeping or journal.store.id in self._runs:
             await run.close()
             return
+
         self._runs[journal.store.id] = run, size
         self._bytes += size
         await self._shrink(RUNS_MAX)

@@ -8,7 +8,7 @@ from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.client.tasks import TaskInfo
 from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.app import App
-from kvstore.tasks.attempt.group_results import group_results
+from kvstore.tasks.attempt.group_results import decode_results, group_results
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
@@ -27,37 +27,54 @@ class Checked(NamedTuple):
 
 async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Checked]:
     """Replay each unfinished run in the queues, which are by default those of the app's workflows."""
-    own = {name: one.queue for name, one in app.functions.items() if isinstance(one, WorkflowFunction)}
-    for queue in queues or sorted({*own.values()}):
-        # One scan of all states, since a run changes its state meanwhile.
+    workflows = {name: function for name, function in app.functions.items() if isinstance(function, WorkflowFunction)}
+    app_queues = sorted({function.queue for function in workflows.values()})
+    for queue in queues or app_queues:
+        # One scan covers all states, since a run may change its state meanwhile.
         async for run in app.client.tasks.find_all(queue=queue):
-            if run.is_workflow and run.state in _UNFINISHED:
+            if _is_unfinished_run(run):
                 with suppress(NotFound):  # the run has finished and was deleted
                     yield await _check(app, run)
+    if queues:
+        return
+
     # A run in another queue may belong to another app, so it must not fail the check.
-    with suppress(PreconditionFailed):  # below feature level 7, no index finds them
-        for name in () if queues else own:
+    with suppress(PreconditionFailed):  # below feature level 7, there is no index of names
+        for name in workflows:
             async for run in app.client.tasks.find_all(name=name):
-                if run.is_workflow and run.state in _UNFINISHED and run.queue not in own.values():
+                if _is_unfinished_run(run) and run.queue not in app_queues:
                     yield Checked(run.id, name, "undecided", f"to replay it, name its queue {run.queue} in --queues")
+
+
+def _is_unfinished_run(task: TaskInfo) -> bool:
+    return task.is_workflow and task.state in _UNFINISHED
 
 
 async def _check(app: App, run: TaskInfo) -> Checked:
     function = app.functions.get(run.name)
     if not isinstance(function, WorkflowFunction):
         return Checked(run.id, run.name, "astray", "the app has no workflow with this name")
-    journal = TaskJournalResponse(more=True)
-    while journal.more:
-        after = journal.entries[-1].number if journal.entries else 0
-        journal.more = False
-        journal.MergeFrom(await app.client.tasks._journal_page(run.id, after))
+
+    journal = await _read_journal(app, run.id)
     task = await app.client.tasks._definition(run.id)
     attempt = Attempt(run.id, 1, lambda _: None, app=app)
-    attempt._task, attempt._payload, attempt.failure = task, task.payload, FailedTask.of(task)
+    attempt.failure = FailedTask.of(task)
+    attempt._task = task
+    attempt._payload = task.payload
+
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()
-        attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]
+        attempt.results = decode_results(app, results)
         verdict = await function._run_type.check(lambda: function.dry_run(attempt, journal))
     except ValueError as error:  # the run's arguments no longer fit
         verdict = Verdict.of(Failure(str(error)))
     return Checked(run.id, run.name, *verdict)
+
+
+async def _read_journal(app: App, id_: str) -> TaskJournalResponse:
+    journal = TaskJournalResponse(more=True)
+    while journal.more:
+        after = journal.entries[-1].number if journal.entries else 0
+        journal.more = False  # merging never clears a field
+        journal.MergeFrom(await app.client.tasks._journal_page(id_, after))
+    return journal

@@ -53,10 +53,14 @@ class Child(Generic[R]):
             operation = replace(started, kind="result", branch=branch, record=0)
             action = self._resume if started.key in run.journal.resumed else None
             want = Want(operation, action, reason=f"child {started.name}", is_wait=True)
-            end = self._end = self._end or await run.receive(want)
+            if self._end is None:
+                self._end = await run.receive(want)
+            end = self._end
+
         if end.state == DONE:
             return cast(R, decoded(run, self._decode, end.data))
-        raise run.causes.add(TaskCancelled(self.id) if end.state == CANCELLED else TaskFailed(end.error), [end.number])
+        error = TaskCancelled(self.id) if end.state == CANCELLED else TaskFailed(end.error)
+        raise run.causes.add(error, [end.number])
 
     @awaited
     async def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
@@ -100,8 +104,10 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     run = current_run()
     if not isinstance(function, TaskFunction):
         raise InvalidOption(f"a child must be registered with @app.workflow or @app.task, not {function!r:.200}")
+
     task = function.task(*args, **kwargs)
-    identity = function._signature().normalise(args, kwargs) if "id" not in function._options else task.id
+    has_chosen_id = "id" in function._options
+    identity = task.id if has_chosen_id else function._signature().normalise(args, kwargs)
     operation = run.operation("child", task.name, function.name, identity)
     entry = await run.receive(Want(operation, lambda: _start(run, operation, task)))
     if entry.error:

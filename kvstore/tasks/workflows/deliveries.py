@@ -11,7 +11,7 @@ from contextvars import copy_context
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from typing import Any, TypeAlias, final
+from typing import Any, NamedTuple, TypeAlias, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
@@ -58,7 +58,10 @@ class Want(asyncio.Future[JournalEntry]):
 
     @property
     def slots(self) -> tuple[str, ...]:
-        return (self.operation.key, signal_slot(self.signal)) if self.signal else (self.operation.key,)
+        """The slots of the journal from which this want takes an entry."""
+        if self.signal:
+            return self.operation.key, signal_slot(self.signal)
+        return (self.operation.key,)
 
     @property
     def is_effect(self) -> bool:
@@ -85,15 +88,23 @@ class Want(asyncio.Future[JournalEntry]):
             self.set_result(entry)
 
 
+class _Offer(NamedTuple):
+    """The first undelivered entry of a slot, which an operation may want."""
+
+    rank: float  # entries are delivered in this order
+    number: int
+    slot: str
+
+
 class Deliveries:
     def __init__(self, journal: Journal, replay: Replay) -> None:
         self._journal = journal
         self._replay = replay
         self.wants: dict[Want, None] = {}
         self.waits = 0  # the number of wants with `is_wait`
-        self.reasons: dict[str, int] = defaultdict(int)
+        self.reasons: dict[str, int] = defaultdict(int)  # the number of wants with each reason
         self._listeners: dict[str, dict[Want, None]] = defaultdict(dict)  # by slot
-        self._offers: list[tuple[float, int, str]] = []  # a heap of the entries that may be wanted: rank, number, slot
+        self._offers: list[_Offer] = []  # a heap
         self._timers: list[tuple[int, int, Want]] = []  # a heap of asyncio's timers, by their due time
         self._postponed: dict[str, None] = {}  # the slots whose next entry has arrived after a timer was due
         self._order = count()
@@ -119,7 +130,9 @@ class Deliveries:
                 self.offer(slot)
 
     def _count(self, want: Want, sign: int) -> None:
-        self.waits += sign * want.is_wait
+        """Count a want that is added (`sign` is 1) or removed (-1)."""
+        if want.is_wait:
+            self.waits += sign
         if want.reason:
             self.reasons[want.reason] += sign
             if not self.reasons[want.reason]:
@@ -130,8 +143,11 @@ class Deliveries:
         return any(0 < want.operation.record <= number for want in self.wants)
 
     def offer(self, slot: str) -> None:
-        if (entries := self._journal.undelivered.get(slot)) and slot in self._listeners:
-            heappush(self._offers, (self._rank(entries[0]), entries[0].number, slot))
+        """Make the slot's next entry a candidate for delivery."""
+        entries = self._journal.undelivered.get(slot)
+        if entries and slot in self._listeners:
+            entry = entries[0]
+            heappush(self._offers, _Offer(self._rank(entry), entry.number, slot))
 
     def _rank(self, entry: JournalEntry) -> float:
         return entry.number
@@ -141,25 +157,29 @@ class Deliveries:
 
         closed_from: hold back the signals and the ends of children from this number on.
         """
-        while self._offers and self._receiver(*self._offers[0][1:], closed_from) is None:
+        while self._offers:
+            offer = self._offers[0]
+            if self._receiver(offer, closed_from) is not None:
+                return offer.rank
             heappop(self._offers)
-        return self._offers[0][0] if self._offers else inf
+        return inf
 
     def peek(self) -> tuple[Want, JournalEntry]:
         """Return the entry that `oldest` has just found, with its receiver."""
-        _, number, slot = self._offers[0]
-        want = self._receiver(number, slot, inf)
+        offer = self._offers[0]
+        want = self._receiver(offer, inf)
         assert want is not None
-        return want, self._journal.undelivered[slot][0]
+        return want, self._journal.undelivered[offer.slot][0]
 
     def deliver(self) -> JournalEntry:
         """Deliver the entry that `oldest` has just found."""
         want, _ = self.peek()
-        return self._deliver_from(heappop(self._offers)[2], want)
+        return self._deliver_from(heappop(self._offers).slot, want)
 
     def _deliver_from(self, slot: str, want: Want) -> JournalEntry:
         entry = self._journal.undelivered[slot].popleft()
-        self._journal.received_signals += entry.kind == Kind.SIGNAL
+        if entry.kind == Kind.SIGNAL:
+            self._journal.received_signals += 1
         self._complete(want, entry)
         self.offer(slot)
         return entry
@@ -168,26 +188,38 @@ class Deliveries:
         self._replay.note_delivery(want.operation, entry)
         want.complete(entry)
 
-    def _receiver(self, number: int, slot: str, closed_from: float) -> Want | None:
-        entries = self._journal.undelivered[slot]
-        if not entries or (entry := entries[0]).number != number:
+    def _receiver(self, offer: _Offer, closed_from: float) -> Want | None:
+        entries = self._journal.undelivered[offer.slot]
+        if not entries or entries[0].number != offer.number:  # the entry has been delivered already
             return None
+
+        entry = entries[0]
         if not is_record(entry):
-            while self._timers and self._timers[0][2].done():
-                heappop(self._timers)
-            if number >= closed_from:
+            if entry.number >= closed_from:
                 return None
-            if self._timers and self._timers[0][0] < entry.time_ms:  # no worker was there to fire the timer in time
-                self._postponed[slot] = None
+            if self._next_timer_ms() < entry.time_ms:  # no worker was there to fire the timer in time
+                self._postponed[offer.slot] = None
                 return None
-        for want in self._listeners.get(slot, ()):
+
+        for want in self._listeners.get(offer.slot, ()):
             if want.accepts(entry):
                 return want
         return None
 
+    def _next_timer_ms(self) -> float:
+        while self._timers:
+            due_ms, _, want = self._timers[0]
+            if not want.done():
+                return due_ms
+            heappop(self._timers)
+        return inf
+
 
 def discard(groups: dict[str, dict[Want, None]], name: str, want: Want) -> None:
-    if (group := groups.get(name)) is not None:
-        group.pop(want, None)
-        if not group:
-            del groups[name]
+    """Remove a want from a group, and the group if it is then empty."""
+    group = groups.get(name)
+    if group is None:
+        return
+    group.pop(want, None)
+    if not group:
+        del groups[name]

@@ -20,8 +20,8 @@ from kvstore.common.codec.models import is_model
 
 
 def digest(*values: object) -> str:
-    """Raises TypeError if a value is not data."""
-    texts = [encode_basestring_ascii(one) if type(one) is str else _text(one) for one in values]
+    """Return 128 bits as hexadecimal text. Raises TypeError if a value is not data."""
+    texts = [encode_basestring_ascii(value) if type(value) is str else _text(value) for value in values]
     return blake2b(f"[{','.join(texts)}]".encode(), digest_size=16).hexdigest()
 
 
@@ -41,14 +41,17 @@ def _text(value: Any) -> str:  # noqa: PLR0911
         return encode_basestring_ascii(value)
     if kind is dict and not value:
         return "{}"
+
     if isinstance(value, Enum):
         return f"{type(value).__name__}:{_text(value.value)}"
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value)
     if isinstance(value, list | tuple):
-        return f"{type(value).__name__ if hasattr(value, '_fields') else ''}[{','.join(map(_text, value))}]"
+        name = kind.__name__ if hasattr(value, "_fields") else ""  # only that of a named tuple counts
+        return f"{name}[{','.join(map(_text, value))}]"
     if isinstance(value, Mapping):
-        return f"{{{','.join(sorted([f'{_text(key)}:{_text(item)}' for key, item in value.items()]))}}}"
+        pairs = sorted(f"{_text(key)}:{_text(item)}" for key, item in value.items())
+        return "{" + ",".join(pairs) + "}"
     if isinstance(value, set | frozenset):
         return f"({','.join(sorted(map(_text, value)))})"
     if isinstance(value, bytes | bytearray):
@@ -60,13 +63,29 @@ def _text(value: Any) -> str:  # noqa: PLR0911
 
 def _fields(value: Any) -> dict[str, Any]:
     """Return the fields that differ from their defaults, so that a class may get a new field with a default."""
-    fields: list[tuple[str, Any, Any]]
-    if dataclasses.is_dataclass(type(value)):
-        fields = [(field.name, field.default, field.default_factory) for field in dataclasses.fields(value)]
-    elif is_model(type(value)):
-        fields = [(name, field.default, field.default_factory) for name, field in type(value).model_fields.items()]
-        fields += [(name, dataclasses.MISSING, None) for name in value.model_extra or ()]
-    else:
-        raise TypeError(f"a {type(value).__name__} is not data")
-    defaults = {name: factory() if factory in (list, dict, set) else default for name, default, factory in fields}
-    return {name: found for name, default in defaults.items() if (found := getattr(value, name)) != default}
+    fields = {}
+    for name, default in _defaults(value).items():
+        item = getattr(value, name)
+        if item != default:
+            fields[name] = item
+    return fields
+
+
+def _defaults(value: Any) -> dict[str, Any]:
+    """Return the default of each field of a dataclass or a Pydantic model."""
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        return {field.name: _default_of(field) for field in dataclasses.fields(value)}
+    if not is_model(kind):
+        raise TypeError(f"a {kind.__name__} is not data")
+
+    defaults = {name: _default_of(field) for name, field in kind.model_fields.items()}
+    for name in value.model_extra or ():
+        defaults[name] = dataclasses.MISSING
+    return defaults
+
+
+def _default_of(field: Any) -> Any:
+    if field.default_factory in (list, dict, set):  # any other factory may return a new value each time
+        return field.default_factory()
+    return field.default

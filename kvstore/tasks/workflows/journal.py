@@ -16,16 +16,22 @@ Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind
 # The kinds of entries with which an operation begins. Those of the first group stand for an effect.
 EFFECTS: Final = (Kind.STEP, Kind.RETRY, Kind.CHILD)
 BEGINNINGS: Final = (*EFFECTS, Kind.VALUE, Kind.PATCH, Kind.SLEEP, Kind.WAIT)
+INTERIM: Final = (Kind.RETRY, Kind.SLEEP, Kind.WAIT)  # after these kinds, an operation needs another entry
 
 NOTE: Final = "note"  # the key of the VALUE entries that belong to no operation
 # In an operation's entry, `numbers` is a *stamp*: one of these, and then what that mode needs for later replays.
 STRICT_STAMP: Final = 1
 LENIENT_STAMP: Final = 2
 
+ROUNDING_MS: Final = 2  # the error of a start time, which is computed from two rounded times
+
 
 def stamp_of(entry: JournalEntry, mode: int) -> Sequence[int]:
+    """Return the numbers of the entry's stamp, or nothing if it has no stamp of this mode."""
     numbers = entry.numbers
-    return numbers[1:] if numbers and entry.kind <= Kind.CHILD and numbers[0] == mode else ()
+    if not numbers or entry.kind > Kind.CHILD:  # the later kinds have other uses for `numbers`
+        return ()
+    return numbers[1:] if numbers[0] == mode else ()
 
 
 def signal_slot(name: str) -> str:
@@ -39,36 +45,44 @@ class Journal:
     def __init__(self, store: Store) -> None:
         self.store = store
         self.on_entry: Callable[[str], None] = lambda _: None  # called with the slot of each new entry
+        self.serial = 0  # tells this run from an earlier one with the same id
+        self.offset_ms = 0  # log time minus Unix time
+        self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
+        self._reading = asyncio.Lock()
+
+        # The entries
         self.entries: list[JournalEntry] = []
         self.size = 0  # the bytes of the entries
         self.undelivered: dict[str, deque[JournalEntry]] = defaultdict(deque)  # by slot
-        self.seen = 0  # the number of the newest entry
-        self.loaded = 0  # the number of the newest entry when this attempt began
+        self.expected: list[JournalEntry] = []  # the first entries of earlier attempts that a replay should come to
+        self.unseen_records: list[JournalEntry] = []  # all entries of earlier attempts, until the replay takes them
+        self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
+        self.received_signals = 0
+
+        # How far the run has come, as numbers of entries
+        self.seen = 0  # the newest entry
+        self.loaded = 0  # the newest entry when this attempt began
         self.replayed = -1  # earlier attempts have acted on the entries up to this one
         self.suspended_at = 0  # the `seen` of the run's last suspension
+        self.cancel_requests: list[int] = []  # the CANCEL entries
+        self.cancelling = 0  # the CANCELLING entry, if there is one
+
+        # Indexes
+        self.keys: dict[int, str] = {}  # by `JournalEntry.call`
+        self.owners: dict[str, int] = {}  # by key: the branch that has made the record, unless that was forgotten
+        self.children: dict[str, str] = {}  # by key: the ids of the children that have not finished
+        self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
+        self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
+        self.branches: dict[int, int] = {}  # by branch: the number of its first entry
+
+        # The effects of resuming a failed or cancelled run
+        self.resumes: list[JournalEntry] = []
         self.rewound = 0  # the newest RESUME entry that has made the run forget something
         # What followed a failure, with the entry at which that began. It counts, but a resumed run need not come to it.
         self.abandoned: dict[int, int] = {}
-        self.forgotten: set[int] = set()  # failures and cancellations that no longer count, after a RESUME entry
-        self.serial = 0
-        self.offset_ms = 0
-        self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
-        self.cancel_requests: list[int] = []  # the numbers of the CANCEL entries
-        self.cancelling = 0  # the number of the CANCELLING entry, if there is one
-        self.children: dict[str, str] = {}  # by key: the ids of the children that have not finished
-        self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten when the run was resumed
+        self.forgotten: set[int] = set()  # the failures and cancellations that no longer count
+        self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten
         self.discarded: set[str] = set()  # the keys of operations that a rerun from a step has replaced
-        self.keys: dict[int, str] = {}  # by `JournalEntry.call`
-        self.owners: dict[str, int] = {}  # by key: the branch that has made the record, unless that was forgotten
-        self.branches: dict[int, int] = {}  # by branch: the number of its first entry
-        self.resumes: list[JournalEntry] = []
-        self.received_signals = 0
-        self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
-        self.expected: list[JournalEntry] = []  # the first entries of earlier attempts that a replay should come to
-        self.unseen_records: list[JournalEntry] = []  # all entries of earlier attempts, until the replay takes them
-        self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
-        self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
-        self._reading = asyncio.Lock()
 
     @property
     def now_ms(self) -> int:
@@ -79,7 +93,7 @@ class Journal:
         self._clock_ms = max(self._clock_ms, time_ms - 1000 * self.store.clock())
 
     def unread_signals(self) -> list[JournalEntry]:
-        return [one for entries in self.undelivered.values() for one in entries if one.kind == Kind.SIGNAL]
+        return [entry for entries in self.undelivered.values() for entry in entries if entry.kind == Kind.SIGNAL]
 
     async def load(self, loaded: int | None = None) -> None:
         """Read the journal, and delete what the run has left behind when it continued as new.
@@ -88,25 +102,18 @@ class Journal:
         """
         self._clock_ms = float("-inf")
         entries = await self._read(0)
-        obsolete: set[int] = set()  # what the run has left behind when it continued as new
-        failure: JournalEntry | None = None
-        for at, entry in enumerate(entries):
+        self._apply_resumes(entries)
+
+        obsolete: set[int] = set()
+        for entry in entries:
             if entry.kind == Kind.CONTINUED:
                 self.continued = entry
                 obsolete.update(entry.numbers)
-            elif entry.kind == Kind.RESUME:
-                if failure is not None or entry.numbers:
-                    self.rewound = entry.number
-                if failure is not None:
-                    since = _since_failure(entries[:at], failure)
-                    self.abandoned.update({one.number: since[0].number for one in since})
-                    self.forgotten.update(failure.numbers, [one.number for one in since if one.state == CANCELLED])
-                if entry.numbers:
-                    self.forgotten.update(self._discard(entries[:at], entry.numbers[0]))
-            if is_record(entry) or entry.kind == Kind.RESUME:
-                failure = entry if entry.kind == Kind.FAILED else None
         await self._drop([entry for entry in entries if entry.number in obsolete])
-        self.loaded = entries[-1].number if entries and loaded is None else loaded or 0
+
+        if loaded is None:
+            loaded = entries[-1].number if entries else 0
+        self.loaded = loaded
         for entry in entries:
             if entry.number not in obsolete:
                 self._add(entry)
@@ -118,41 +125,72 @@ class Journal:
         self.store = store
         self._clock_ms = float("-inf")
         entries = await self._read(last.number - 1)
+        if self.serial != serial or not entries:
+            return False
         # After a restore of the cluster, the same numbers may stand for other entries.
-        if (
-            self.serial != serial
-            or not entries
-            or (entries[0].number, entries[0].time_ms) != (last.number, last.time_ms)
-        ):
+        overlap, *new_entries = entries
+        if overlap.number != last.number or overlap.time_ms != last.time_ms:
             return False
-        if any(one.kind in (Kind.CONTINUED, Kind.FAILED, Kind.RESUME) for one in entries[1:]):
+        if any(entry.kind in (Kind.CONTINUED, Kind.FAILED, Kind.RESUME) for entry in new_entries):
             return False
+
         self.loaded = entries[-1].number
         for entry in entries:
             self._add(entry)
         return True
 
-    def _discard(self, entries: list[JournalEntry], number: int) -> list[int]:
-        """Discard the operations that began with this entry or later. Returns the cancellations to forget."""
-        first = {one.key: one for one in reversed(entries) if one.kind in BEGINNINGS}
-        chosen = next((one for one in first.values() if one.number == number), JournalEntry())
-        for key, one in first.items():
-            # A step has its entry when it ends. Both times are rounded.
-            began_before = one.time_ms - one.took_ms + 2 < chosen.time_ms - chosen.took_ms
-            if one.number >= number and not (began_before and one.branch != chosen.branch):
+    def _apply_resumes(self, entries: list[JournalEntry]) -> None:
+        failure: JournalEntry | None = None  # the FAILED entry, unless the run has gone on since
+        for index, entry in enumerate(entries):
+            if entry.kind == Kind.RESUME:
+                if failure is not None:
+                    self.rewound = entry.number
+                    self._forget_failure(entries[:index], failure)
+                if entry.numbers:  # a rerun from a step
+                    self.rewound = entry.number
+                    self._discard_from(entries[:index], entry.numbers[0])
+                    self._forget_cancellations(entries[:index], entry.numbers[0])
+                failure = None
+            elif is_record(entry):
+                failure = entry if entry.kind == Kind.FAILED else None
+
+    def _forget_failure(self, entries: list[JournalEntry], failure: JournalEntry) -> None:
+        self.forgotten.update(failure.numbers)
+        aftermath = _since_failure(entries, failure)
+        for entry in aftermath:
+            self.abandoned[entry.number] = aftermath[0].number
+            if entry.state == CANCELLED:
+                self.forgotten.add(entry.number)
+
+    def _discard_from(self, entries: list[JournalEntry], number: int) -> None:
+        """Discard the operations that began with this entry or later."""
+        first_entries = {entry.key: entry for entry in reversed(entries) if entry.kind in BEGINNINGS}
+        chosen = next((entry for entry in first_entries.values() if entry.number == number), JournalEntry())
+        for key, entry in first_entries.items():
+            began_before = _start_ms(entry) + ROUNDING_MS < _start_ms(chosen)
+            ran_beside = began_before and entry.branch != chosen.branch
+            if entry.number >= number and not ran_beside:
                 self.discarded.add(key)
-        kept = max([one.number for one in entries if one.kind == Kind.CANCELLING and one.number < number], default=0)
-        return [one.number for one in entries if one.number > kept and one.kind in (Kind.CANCEL, Kind.CANCELLING)]
+
+    def _forget_cancellations(self, entries: list[JournalEntry], number: int) -> None:
+        """Forget the cancellations that had not begun before this entry."""
+        begun = [entry.number for entry in entries if entry.kind == Kind.CANCELLING and entry.number < number]
+        last_kept = max(begun, default=0)
+        for entry in entries:
+            if entry.number > last_kept and entry.kind in (Kind.CANCEL, Kind.CANCELLING):
+                self.forgotten.add(entry.number)
 
     def timeout_start_ms(self, begun: JournalEntry) -> int:
         """A timeout that has not expired begins again when the run is resumed."""
-        expiry = next((one.number for one in self.undelivered[begun.key]), self.seen + 1)
-        return max([begun.time_ms, *[one.time_ms for one in self.resumes if one.number < expiry]])
+        following = self.undelivered[begun.key]
+        expiry = following[0].number if following else self.seen + 1
+        resume_times = [resume.time_ms for resume in self.resumes if resume.number < expiry]
+        return max([begun.time_ms, *resume_times])
 
-    async def refresh(self, wanted: int | None = None) -> None:
-        """Read the new entries, unless the entry with the number `wanted` is known by now."""
+    async def refresh(self, number: int | None = None) -> None:
+        """Read the new entries, unless the entry with this number is known by now."""
         async with self._reading:
-            if wanted is None or wanted > self.seen:
+            if number is None or number > self.seen:
                 for entry in await self._read(self.seen):
                     self._add(entry)
 
@@ -169,7 +207,8 @@ class Journal:
         checkpoint.received_signals = self.received_signals
         response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.seen + 1:
-            entry.number, entry.time_ms = response.number, response.time_ms
+            entry.number = response.number
+            entry.time_ms = response.time_ms
             if response.child_id:
                 entry.data = response.child_id.encode()
             self._add(entry)
@@ -183,8 +222,11 @@ class Journal:
         while more:
             page = await self.store.read(entries[-1].number if entries else after)
             entries += page.entries
-            more, self.serial, self.offset_ms = page.more, page.serial, page.offset_ms
-            self.replayed = max(self.replayed, page.seen or -1)
+            more = page.more
+            self.serial = page.serial
+            self.offset_ms = page.offset_ms
+            if page.seen:
+                self.replayed = max(self.replayed, page.seen)
             self.suspended_at = max(self.suspended_at, page.seen)
             self._note_time(page.now_ms)
         return entries
@@ -195,7 +237,8 @@ class Journal:
         for entry in entries:
             numbers.append(entry.number)
             size += entry.ByteSize()
-            if len(numbers) == DROPPED_MAX or size >= DROPPED_BYTES_MAX or entry is entries[-1]:
+            is_full = len(numbers) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
+            if is_full or entry is entries[-1]:
                 await self.store.write(Checkpoint(drop=numbers), None, ())
                 numbers = []
                 size = 0
@@ -214,6 +257,7 @@ class Journal:
                 self.replayed = max(self.replayed, entry.number - 1)
             if self.continued.number < entry.number <= self.loaded:
                 self.unseen_records.append(entry)
+
         if key in self.discarded or key == NOTE:
             return
         if entry.call:
@@ -233,6 +277,7 @@ class Journal:
             self.first[key] = entry.number
             if self.continued.number < entry.number <= self.loaded and entry.number not in self.abandoned:
                 self.expected.append(entry)
+
         if kind == Kind.CANCEL:
             self.cancel_requests.append(entry.number)
         elif kind == Kind.CANCELLING:
@@ -243,16 +288,25 @@ class Journal:
             self.children[key] = entry.data.decode()
         elif kind == Kind.CHILD_END:
             self.children.pop(key, None)
+
         slot = signal_slot(entry.name) if kind == Kind.SIGNAL else key
         self.undelivered[slot].append(entry)
         self.on_entry(slot)
 
 
+def _start_ms(entry: JournalEntry) -> int:
+    """Return when an operation began. A step gets its entry only when it ends."""
+    return entry.time_ms - entry.took_ms
+
+
 def _since_failure(entries: list[JournalEntry], failure: JournalEntry) -> list[JournalEntry]:
     """Return the entries from the one that has failed the run, or from the first step of its compensation."""
     causes = set(failure.numbers)
-    starts = [
-        one.number for one in entries if one.number in causes and one.kind not in (Kind.RETRY, Kind.WAIT, Kind.SLEEP)
-    ]
-    start = min(*starts, failure.number, failure.compensated_from or failure.number)
-    return entries[bisect_left(entries, start, key=lambda one: one.number) :]
+    start = failure.number
+    if failure.compensated_from:
+        start = min(start, failure.compensated_from)
+    for entry in entries:
+        if entry.number in causes and entry.kind not in INTERIM:
+            start = min(start, entry.number)
+    index = bisect_left(entries, start, key=lambda entry: entry.number)
+    return entries[index:]

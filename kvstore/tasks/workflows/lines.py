@@ -13,5 +13,8 @@ def user_frames(frames: Iterable[FrameType]) -> list[FrameType]:
 
 def shown_line(calls: Sequence[tuple[str, int]]) -> str:
     """Return FILE:NUMBER of the first call, preferably outside of installed packages."""
-    shown = [call for call in calls if "site-packages" not in call[0]] or calls
-    return "{}:{}".format(*shown[0]) if shown else "an unknown line"
+    if not calls:
+        return "an unknown line"
+    own_calls = [(file, number) for file, number in calls if "site-packages" not in file]
+    file, number = own_calls[0] if own_calls else calls[0]
+    return f"{file}:{number}"

@@ -74,6 +74,8 @@ class RunLoop(OrderedLoop):
         task = asyncio.current_task(self.host)
         hooks = sys.get_asyncgen_hooks()
         assert task is not None
+
+        # Make this the thread's running loop, until the `finally` block restores the host.
         self.branches.outer_error = sys.exception()
         asyncio._leave_task(self.host, task)
         asyncio._set_running_loop(self)
@@ -81,11 +83,13 @@ class RunLoop(OrderedLoop):
         try:
             for _ in range(TURNS_MAX):
                 for _ in range(len(ready)):
-                    if not (handle := ready.popleft()).cancelled():
-                        try:  # noqa: SIM105 -- `suppress` would take three more calls for each callback
-                            handle._run()
-                        except (SystemExit, KeyboardInterrupt):  # the branch has it, and only this run ends
-                            pass
+                    handle = ready.popleft()
+                    if handle.cancelled():
+                        continue
+                    try:  # noqa: SIM105 -- `suppress` would take three more calls for each callback
+                        handle._run()
+                    except (SystemExit, KeyboardInterrupt):  # the branch keeps the exception, and only this run ends
+                        pass
                 if not ready:
                     break
         finally:
@@ -96,7 +100,8 @@ class RunLoop(OrderedLoop):
 
     def on_host(self, call: Callable[[], Awaitable[Any]]) -> "asyncio.Future[Any]":
         """Have the host await a call. Such calls end in their order, and nothing else happens in between."""
-        self.host_calls.append((call, future := self.create_future()))
+        future = self.create_future()
+        self.host_calls.append((call, future))
         return future
 
     async def finish_host_call(self) -> None:
@@ -129,7 +134,8 @@ class RunLoop(OrderedLoop):
         return self.seconds
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Context | None = None) -> asyncio.Handle:
-        self._ready.append(handle := asyncio.Handle(callback, args, self, context))
+        handle = asyncio.Handle(callback, args, self, context)
+        self._ready.append(handle)
         return handle
 
     def call_soon_threadsafe(
@@ -157,7 +163,8 @@ class RunLoop(OrderedLoop):
             self._ready.append(handle)
         else:
             timer = self._owner.timer(delay, is_sleep=callback is _END_SLEEP)
-            task = self._timers[id(handle)] = asyncio.Task(fire(timer), loop=self, context=branch_context())
+            task = asyncio.Task(fire(timer), loop=self, context=branch_context())
+            self._timers[id(handle)] = task
             task.add_done_callback(forget)
         return handle
 
@@ -167,7 +174,8 @@ class RunLoop(OrderedLoop):
         return self.call_later(when - self.seconds, callback, *args, context=context)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        if (task := self._timers.get(id(handle))) is not None:
+        task = self._timers.get(id(handle))
+        if task is not None:
             task.cancel()
 
     def create_future(self) -> "asyncio.Future[Any]":
@@ -187,7 +195,7 @@ class RunLoop(OrderedLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        if error is not None and not all(isinstance(one, _CONTROL_FLOW) for one in leaves(error)):
+        if error is not None and not all(isinstance(leaf, _CONTROL_FLOW) for leaf in leaves(error)):
             log.error("workflow has left an exception unhandled", reason=context["message"], exc_info=error)
 
     def get_task_factory(self) -> None:
@@ -216,6 +224,7 @@ def _refusing(name: str) -> Callable[..., NoReturn]:
     return refuse
 
 
+# Each method for I/O that `RunLoop` does not define stops the run with an error that names the calling line.
 for _name in vars(asyncio.AbstractEventLoop).keys() - vars(RunLoop).keys():
     if _name.startswith(_IO_METHODS):
         setattr(RunLoop, _name, _refusing(_name))
@@ -223,22 +232,25 @@ for _name in vars(asyncio.AbstractEventLoop).keys() - vars(RunLoop).keys():
 
 @final
 class _Borrowed:
+    """A proxy for an object of the host. See `RunLoop.borrow`."""
+
     def __init__(self, loop: RunLoop, target: object) -> None:
         self._loop = loop
         self._target = target
 
     def __getattr__(self, name: str) -> Any:
         loop = self._loop
-        found = getattr(self._target, name)
+        attribute = getattr(self._target, name)
         if asyncio._get_running_loop() is not loop:  # the function has passed it to a step
-            return found
-        if not callable(found):
-            return _Borrowed(loop, found) if type(found).__module__.startswith("kvstore.client") else found
+            return attribute
+        if not callable(attribute):
+            is_part_of_client = type(attribute).__module__.startswith("kvstore.client")
+            return _Borrowed(loop, attribute) if is_part_of_client else attribute
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             loop._owner.allow_io(f"the client's {name}")
-            return await loop.on_host(lambda: found(*args, **kwargs))
+            return await loop.on_host(lambda: attribute(*args, **kwargs))
 
-        if not inspect.iscoroutinefunction(found):
+        if not inspect.iscoroutinefunction(attribute):
             raise loop._owner.refuse_io(f"uses the client's {name}")
         return call

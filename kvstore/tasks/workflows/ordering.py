@@ -17,8 +17,9 @@ class OrderedLoop(asyncio.AbstractEventLoop):
 
 def _set(*items: Iterable[Any]) -> Any:
     """`as_completed` starts its coroutines in the order of a set, which depends on their addresses."""
-    is_ordered = items and isinstance(asyncio._get_running_loop(), OrderedLoop)
-    return dict.fromkeys(items[0]).keys() if is_ordered else set(*items)
+    if items and isinstance(asyncio._get_running_loop(), OrderedLoop):
+        return dict.fromkeys(items[0]).keys()
+    return set(*items)
 
 
 # A global of that module, unlike a wrapper of the function, also reaches programs that have imported it by name.
@@ -41,7 +42,8 @@ if sys.version_info < (3, 12):
     @wraps(_wait_for)
     async def _wait_in_place(fut: Awaitable[Any], timeout: float | None) -> Any:
         """Python 3.11 runs the awaitable in a task of its own, which later versions do not."""
-        if timeout is None or timeout <= 0 or not isinstance(asyncio.get_running_loop(), OrderedLoop):
+        needs_timer = timeout is not None and timeout > 0
+        if not needs_timer or not isinstance(asyncio.get_running_loop(), OrderedLoop):
             return await _wait_for(fut, timeout)
         async with asyncio.timeout(timeout):
             return await fut

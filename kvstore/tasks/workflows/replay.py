@@ -65,17 +65,20 @@ class Replay:
         while True:
             self._counts[identity] += 1
             key = f"{identity}.{self._counts[identity]}"
+            if key in self._taken:
+                continue
             owner = self._journal.owners.get(key)
-            if key not in self._taken and (owner is None or self._is_successor(branch, owner, key)):
+            if owner is None or self._is_successor(branch, owner, key):
                 return key
 
     def _is_successor(self, branch: Branch | None, owner: int, key: str) -> bool:
-        """Whether new code has put the branch in the place of one whose record is not expected, and so not adopted."""
+        """Whether the branch takes over a record, because new code has replaced its owner since the run was resumed."""
         if branch is None or key in self.unclaimed:
             return False
         first = self._journal.first.get(key, inf)
-        resume = next((one.number for one in self._journal.resumes if one.number > first), inf)
-        return self._journal.branches.get(branch.id, inf) >= resume and owner not in branch.branches.live_ids
+        next_resume = next((resume.number for resume in self._journal.resumes if resume.number > first), inf)
+        is_new_branch = self._journal.branches.get(branch.id, inf) >= next_resume
+        return is_new_branch and owner not in branch.branches.live_ids
 
     def begin(self, operation: Operation) -> None:
         """Give an operation its key."""
@@ -105,6 +108,11 @@ class Replay:
 
     def note_delivery(self, _operation: Operation, entry: JournalEntry, /) -> None:
         self.delivered = max(self.delivered, entry.number)
+
+
+def identity_of(record: JournalEntry) -> str:
+    identity, _, _number = record.key.rpartition(".")
+    return identity
 
 
 def describe(entry: JournalEntry) -> str:

@@ -28,7 +28,9 @@ async def set_status(value: object) -> None:
     async def write() -> None:
         await run.journal.write(run.entry(operation, Kind.VALUE, data=data), is_status=True)
 
-    run.status = max(run.status, (await run.receive(Want(operation, write))).number)
+    status = run.status
+    entry = await run.receive(Want(operation, write))
+    run.status = max(status, entry.number)
 
 
 def is_replaying() -> bool:

@@ -27,8 +27,9 @@ from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.actions import ACTIONS_MAX, Actions
 from kvstore.tasks.workflows.branches import Branch, Branches, active, is_handling
+from kvstore.tasks.workflows.causes import Causes
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
-from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
+from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
@@ -65,7 +66,7 @@ class Verdict(NamedTuple):
 
     @staticmethod
     def of(failure: Failure) -> "Verdict":
-        return Verdict("astray", failure.error.rstrip().rpartition("\n")[2])
+        return Verdict("astray", failure.summary)
 
 
 Starter: TypeAlias = Callable[[], Awaitable["Run"]]  # returns a new run on a `DryStore`
@@ -97,6 +98,7 @@ class Run(ABC):
         self._origin_ms: int | None = None  # the log time at which the loop's time was 0
         self._busy_rounds = 0
         self._io_sites: set[str] = set()
+
         self._set_up()
         self._expect_more()
         journal.on_entry = self._offer
@@ -219,7 +221,8 @@ class Run(ABC):
         """Wait for the signal, or until the `wait_ms` of the entry `begun` have passed."""
         if not begun.HasField("wait_ms"):
             return await self.receive(Want(operation, signal=signal, reason=reason, is_wait=True))
-        due_ms = (self.journal.timeout_start_ms(begun) if reason == "timeout" else begun.time_ms) + begun.wait_ms
+        start_ms = self.journal.timeout_start_ms(begun) if reason == "timeout" else begun.time_ms
+        due_ms = start_ms + begun.wait_ms
         return await self.record(
             operation, Kind.TIMEOUT, dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
         )
@@ -257,7 +260,9 @@ class Run(ABC):
 
     def timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
         """Return a coroutine that sleeps for a timer of asyncio."""
-        wait_ms = math.ceil(round(1000 * seconds, 3)) if 1000 * seconds <= DURATION_MS_MAX else None
+        wait_ms = None  # a timer beyond the longest duration never fires
+        if 1000 * seconds <= DURATION_MS_MAX:
+            wait_ms = math.ceil(round(1000 * seconds, 3))
         operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
         if is_sleep:
             self.note_sleep(operation, wait_ms or 0)
@@ -278,7 +283,11 @@ class Run(ABC):
     def allow_io(self, what: str = "") -> None:
         if not self.journal.store.allows_io or self.is_closed:
             raise self.stop(UNDECIDED)
-        if what and (line := self.loop.branches.current().calling_line()) not in self._io_sites:
+        if not what:
+            return
+
+        line = self.loop.branches.current().calling_line()
+        if line not in self._io_sites:
             self._io_sites.add(line)
             log.warning(
                 "workflow does I/O outside a step; each replay repeats it",
@@ -324,12 +333,18 @@ class Run(ABC):
             if not (actions.steps or actions.writes):
                 if self.is_finished:
                     return None
-                if self._is_handing_over or not (self.loop.is_busy or self.loop.branches.outside):
+                if self._is_handing_over or not self._may_wake_itself:
                     return self._suspension()
             await self._wait()
 
     @property
+    def _may_wake_itself(self) -> bool:
+        """Whether a branch may go on without an entry, because it polls or awaits a foreign thread."""
+        return self.loop.is_busy or bool(self.loop.branches.outside)
+
+    @property
     def _is_handing_over(self) -> bool:
+        """Whether the worker is stopping, and leaves the next steps to another one."""
         return bool(self._actions.ready_steps) and self.journal.store.is_stopping()
 
     @property
@@ -364,7 +379,7 @@ class Run(ABC):
                 await loop.finish_host_call()
             else:
                 break
-        if loop.is_busy or loop.branches.outside:
+        if self._may_wake_itself:
             self.is_repeatable = False
 
     def _deliver(self) -> None:
@@ -376,15 +391,20 @@ class Run(ABC):
             self.loop.seconds = max(self.loop.seconds, (entry.time_ms - self._origin_ms) / 1000)
 
     def _may_start(self, want: Want) -> bool:
-        would_overtake = want.operation.is_handling and self._actions.interrupted
-        return not (want.is_effect and (would_overtake or self.journal.store.is_stopping()))
+        if not want.is_effect:
+            return True
+        if want.operation.is_handling and self._actions.interrupted:
+            return False  # compensation must not overtake an interrupted step that is still running
+        return not self.journal.store.is_stopping()
 
     async def _wait(self) -> None:
         """Wait until something has changed, an action is due, or it is time to look for new entries."""
         if self.loop.is_busy:
             seconds = SPIN_SECONDS
+        elif self.deliveries.waits:
+            seconds = POLL_SECONDS
         else:
-            seconds = POLL_SECONDS if self.deliveries.waits else CANCEL_POLLS * POLL_SECONDS
+            seconds = CANCEL_POLLS * POLL_SECONDS
         if due_ms := self._actions.due_ms:
             seconds = min(seconds, (due_ms - self.journal.now_ms) / 1000)
         if not await self._is_changed_within(max(seconds, 0.001)):
@@ -410,26 +430,33 @@ class Run(ABC):
 
     async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
-        self.is_closed, loop = True, self.loop
+        self.is_closed = True
         running = [task for task in (*self._actions.steps, *self._actions.writes) if task.cancel()]
         for want in self.deliveries.wants:
             want.interrupt = None
             want.cancel()
+
+        may_take_time = running or self.loop.branches.live
+        time_limit = asyncio.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_SECONDS) if running or loop.branches.live else nullcontext():
-                    for _ in range(CLOSE_ROUNDS):
-                        loop.cancel_all()
-                        loop.run_ready()
-                        while loop.host_calls:
-                            await loop.finish_host_call()
-                            loop.run_ready()
-                        if not loop.branches.live:
-                            break
+                async with time_limit:
+                    await self._cancel_branches()
                     if running:
                         await asyncio.wait(running)
         finally:
-            loop.close()
+            self.loop.close()
+
+    async def _cancel_branches(self) -> None:
+        loop = self.loop
+        for _ in range(CLOSE_ROUNDS):
+            loop.cancel_all()
+            loop.run_ready()
+            while loop.host_calls:
+                await loop.finish_host_call()
+                loop.run_ready()
+            if not loop.branches.live:
+                return
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""

@@ -23,6 +23,7 @@ from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
+from kvstore.tasks.workflows.causes import ReturnedStep
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
@@ -75,7 +76,10 @@ class StepDefaults:
     async def _run(self, function: Any, args: Any, kwargs: Any) -> Any:
         run = current_run()
         while isinstance(function, partial):
-            function, args, kwargs = function.func, (*function.args, *args), {**function.keywords, **kwargs}
+            args = (*function.args, *args)
+            kwargs = {**function.keywords, **kwargs}
+            function = function.func
+
         name = self._template.name or _name_of(function)
         signature = _signature(name, function)
         try:
@@ -134,9 +138,10 @@ def _name_of(function: Any) -> str:
 def _signature(name: str, function: Any) -> Signature:
     inner = getattr(function, "__func__", function)
     known = _signatures.setdefault(inner, {}) if inspect.isfunction(inner) else {}
-    if (found := known.get(inner is function)) is None:
-        found = known[inner is function] = Signature(name, function, kind="step")
-    return found
+    is_bound = inner is not function
+    if is_bound not in known:
+        known[is_bound] = Signature(name, function, kind="step")
+    return known[is_bound]
 
 
 def decoded(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
@@ -151,8 +156,15 @@ def failed_entry(run: Run, operation: Operation, error: BaseException, text: str
     return run.entry(operation, Kind.STEP, data=dump_error(error), error=text)
 
 
+def _warn_of_lost_parts(error: BaseException, entry: JournalEntry) -> None:
+    if lost := lost_parts(error, entry):
+        log_once(log, "a step's exception arrives without some of its parts", step=entry.name, lost=lost)
+
+
 @dataclass(slots=True)
 class _Step:
+    """One call of a step. `outcome` runs in the workflow's branch, and the tries run on the worker's event loop."""
+
     run: Run
     operation: Operation
     call: "partial[Any]"
@@ -164,18 +176,21 @@ class _Step:
         run = self.run
         operation = self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
-        want = Want(operation, partial(self._try, 1))
-        while (entry := await run.receive(want)).kind == Kind.RETRY:
+        entry = await run.receive(Want(operation, partial(self._try, 1)))
+        while entry.kind == Kind.RETRY:
             due_ms = 0
             if entry.state != CANCELLED:  # an interruption is no failed try
                 failures.append(entry.number)
                 due_ms = entry.time_ms + entry.wait_ms
             action = partial(self._try, len(failures) + 1)
-            want = Want(operation, action, due_ms=due_ms, reason=f"retry of {operation.name}")
+            entry = await run.receive(Want(operation, action, due_ms=due_ms, reason=f"retry of {operation.name}"))
+
         if entry.error:
             raise run.causes.add(load_error(entry), [*failures, entry.number])
-        run.causes.steps.append((entry.number, operation.is_handling, operation.branch is run.root))
-        if (unknown := run.unknown_result(entry)) is not None:
+        run.causes.steps.append(ReturnedStep(entry.number, operation.is_handling, operation.branch is run.root))
+
+        unknown = run.unknown_result(entry)
+        if unknown is not None:
             return None if self.signature.returns_none else unknown
         result = decoded(run, self.signature.decode_result, entry.data)
         if operation.record and self.signature.contradicts(result):
@@ -206,8 +221,9 @@ class _Step:
             failure = Failure.of(error)
             entry = failed_entry(run, self.operation, error, failure.error)
             wait_ms = self._retry_wait(number, error, failure)
-            if wait_ms is None and (lost := lost_parts(error, entry)):
-                log_once(log, "a step's exception arrives without some of its parts", step=entry.name, lost=lost)
+            if wait_ms is None:
+                _warn_of_lost_parts(error, entry)
+
         entry.took_ms = round(1000 * (loop.time() - started))
         if wait_ms is not None:
             entry.kind = Kind.RETRY
@@ -215,28 +231,33 @@ class _Step:
             entry.wait_ms = wait_ms
             if not failure.is_requested:
                 run.step_failures[self.operation.key] = failure
-            if "retries" not in self.options and run.function._options.get("retries") == 0:
-                log_once(log, "a step is retried despite its workflow's retries=0; use step.using", step=entry.name)
-        log.warning("step failed", task=journal.store.id, step=entry.name, attempt=number, exception=failure.traceback)
+
+        is_retried_on_request = failure.is_requested and wait_ms is not None
+        report = log.info if is_retried_on_request else log.warning
+        report("step failed", task=journal.store.id, step=entry.name, attempt=number, exception=failure.traceback)
         await journal.write(entry)
 
     def _retry_wait(self, number: int, error: BaseException, failure: Failure) -> int | None:
         """Return the milliseconds before the next try, or None if there is none."""
-        if failure.is_final or isinstance(error, TooManyOperations | DuplicateKey) or number > retries(self.template):
+        is_incurable = failure.is_final or isinstance(error, TooManyOperations | DuplicateKey)
+        if is_incurable or number > retries(self.template):
             return None
         if "retry_if" in self.options and not self.options["retry_if"](error):
             return None
         delay: Duration | None = failure.delay
         if delay is None and "retry_after" in self.options:
             delay = self.options["retry_after"](error)
+        if delay is not None:
+            return duration_ms("after", delay)
+
         options = Task(id=self._idempotency_key())  # the id seeds the jitter
         options.MergeFrom(self.template)
-        return backoff_ms(options, number) if delay is None else duration_ms("after", delay)
+        return backoff_ms(options, number)
 
     async def _call_and_commit(self, number: int) -> None:
         journal = self.run.journal
         loop = asyncio.get_running_loop()
-        before = None
+        last_conditions = None
         for conflicts in range(1, CONFLICTS_MAX + 1):
             started = loop.time()
             attempt = journal.store.new_attempt(self.operation.name, number)
@@ -247,9 +268,9 @@ class _Step:
             if await journal.write(entry, txn, attempt.tasks):
                 return
             # A step that has lost a race reads newer values when it runs again, so that does not use up a retry.
-            if txn is None or list(txn.compare) == before:
+            if txn is None or list(txn.compare) == last_conditions:
                 break
-            before = list(txn.compare)
+            last_conditions = list(txn.compare)
             await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
         raise StepFailed(CONDITION_FALSE)
 
@@ -260,7 +281,8 @@ class _Step:
 
         def must_wait() -> bool:
             attempt.is_cancelled = True
-            return not ((limit is not None and limit.expired()) or self.run.is_closed)
+            has_timed_out = limit is not None and limit.expired()
+            return not has_timed_out and not self.run.is_closed
 
         try:
             async with limit or nullcontext():

@@ -21,7 +21,7 @@ T = TypeVar("T")
 log = Logger(__name__)
 
 REMINDER_SECONDS: Final = 60.0  # a wait for a quota may last until an operator acts
-INVENTED_MAX: Final = 10_000
+INVENTED_MAX: Final = 10_000  # a dry run gives up after this many entries that exist only in memory
 
 
 class Store:
@@ -40,11 +40,15 @@ class Store:
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
 
     def new_attempt(self, name: str, number: int) -> Attempt:
+        """Return what `current()` is in one try of a step."""
         run = self._attempt
-        made = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
-        made.name, made.results, made.failure, made._limits = name, run.results, run.failure, run._limits
-        made.headers = run.headers
-        return made
+        step = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
+        step.name = name
+        step.results = run.results
+        step.failure = run.failure
+        step._limits = run._limits
+        step.headers = run.headers
+        return step
 
     async def read(self, after: int) -> TaskJournalResponse:
         assigned = self._attempt._journal
@@ -67,7 +71,8 @@ class Store:
             await self._retry(lambda: self._tasks.cancel(id_, exact=True))
 
     async def resume_child(self, id_: str) -> None:
-        if (await self._retry(lambda: self._tasks.get(id_))).parent != self.id:
+        child = await self._retry(lambda: self._tasks.get(id_))
+        if child.parent != self.id:
             raise errors.NotFound("another task has taken its id")
         await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
@@ -86,17 +91,24 @@ class Store:
             except errors.ClientError as error:
                 if error.reason_code == Reason.JOURNAL_FULL:
                     raise RunStopped(Failure(error.message, is_final=True)) from None
-                is_passing = is_outage(error) or isinstance(error, errors.DataLoss) or error.outcome_unknown
-                if not is_passing or isinstance(error, errors.QuotaExceeded | errors.RequestTooLarge):
+                if not _is_transient(error):
                     raise
+
                 if error.message != reason or self.clock() > logged_at + REMINDER_SECONDS:
-                    reason, logged_at = error.message, self.clock()
+                    reason = error.message
+                    logged_at = self.clock()
                     log.warning("workflow waits for the cluster", task=self.id, reason=reason)
                 if isinstance(error, errors.RateLimited):
                     is_held_back = True
                     self._attempt.progress(f"held back: {reason.removeprefix(RATE_LIMITED)}")
             self._attempt._on_outage()
             await asyncio.sleep(RETRY_SECONDS)
+
+
+def _is_transient(error: errors.ClientError) -> bool:
+    if isinstance(error, errors.QuotaExceeded | errors.RequestTooLarge):
+        return False
+    return is_outage(error) or isinstance(error, errors.DataLoss) or error.outcome_unknown
 
 
 @final
@@ -109,9 +121,11 @@ class DryStore(Store):
         """repeats_io: do the function's I/O outside steps, as every replay does, until something has been invented."""
         super().__init__(attempt)
         self.allows_io = repeats_io
-        self.is_stopping, self.clock = bool, float  # it never stops, and its clock stands still
+        self.is_stopping = lambda: False
+        self.clock = lambda: 0.0
         self._journal = journal
-        self.last_real = self._last = journal.entries[-1].number if journal.entries else 0
+        self.last_real = journal.entries[-1].number if journal.entries else 0  # later entries are invented
+        self._last = self.last_real
 
     async def read(self, after: int) -> TaskJournalResponse:
         journal = self._journal
@@ -120,7 +134,8 @@ class DryStore(Store):
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
         if self._last - self.last_real >= INVENTED_MAX:
             raise RunStopped(UNDECIDED)
-        self._last += checkpoint.HasField("entry")
+        if checkpoint.HasField("entry"):
+            self._last += 1
         self.allows_io = False
         return TaskCompleteResponse(completed=True, number=self._last, time_ms=self._journal.now_ms)
 

@@ -37,9 +37,10 @@ def _threads(_process: int) -> Threads:
 
 
 def _unpack(result: _Result) -> Any:
-    if result[1] is not None:
-        raise result[1]
-    return result[0]
+    value, error = result
+    if error is not None:
+        raise error
+    return value
 
 
 def _start(function: Callable[[], Any], done: Callable[[_Result], object], context: Context) -> None:
@@ -96,17 +97,17 @@ async def run_branch(function: Callable[[], R]) -> R:
     reply: Future[_Result] | None = None  # what the thread is waiting for
     is_over = False
 
-    def receive(operation: _Operation | None, wanted: Future[_Result] | None) -> None:
+    def receive(operation: _Operation | None, future: Future[_Result] | None) -> None:
         if not is_over:
-            inbox.put_nowait((operation, wanted))
-        elif wanted is not None and not wanted.done():
-            wanted.set_result((None, asyncio.CancelledError()))
+            inbox.put_nowait((operation, future))
+        elif future is not None and not future.done():
+            future.set_result((None, asyncio.CancelledError()))
 
     def call(operation: _Operation) -> Any:
         note_call()
-        wanted: Future[_Result] = Future()
-        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), wanted)
-        return _unpack(wanted.result())
+        future: Future[_Result] = Future()
+        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), future)
+        return _unpack(future.result())
 
     def main() -> R:
         _caller.set(call)
@@ -116,21 +117,26 @@ async def run_branch(function: Callable[[], R]) -> R:
         resume()
         return await inbox.get()
 
-    resume: Callable[[], object] = partial(
-        _start, main, lambda result: inbox.put_nowait((result, None)), copy_context()
-    )
+    def finish(result: _Result) -> None:
+        inbox.put_nowait((result, None))
+
+    # The thread and the run take turns: the thread runs until its next operation, and waits while that is carried out.
+    resume: Callable[[], object] = partial(_start, main, finish, copy_context())
     try:
         while True:
             item, reply = await loop.on_host(partial(turn, resume))
             if reply is None:
                 return cast(R, _unpack(item))
             try:
-                resume = partial(reply.set_result, (await item(), None))
+                value = await item()
+                resume = partial(reply.set_result, (value, None))
             except BaseException as error:
                 resume = partial(reply.set_result, (None, error))
     finally:
         is_over = True
-        receive(None, reply if inbox.empty() else inbox.get_nowait()[1])
+        if not inbox.empty():
+            _, reply = inbox.get_nowait()
+        receive(None, reply)  # cancels the operation for which the thread is waiting
 
 
 def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
@@ -140,7 +146,7 @@ def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         caller = _caller.get()
         if caller is None:
-            current_run()
+            current_run()  # outside a workflow, this raises the better error
             raise TypeError("this call would block; in a coroutine, use kvstore.tasks.workflows, and await it")
         return cast(R, caller(partial(operation, *args, **kwargs)))
 
@@ -154,7 +160,9 @@ def awaited(operation: F) -> F:
     def call(*args: Any, **kwargs: Any) -> Any:
         if _caller.get() is not None:
             raise TypeError("in a workflow that is not a coroutine function, use kvstore.tasks.workflows.sync")
-        return operation(*args, **kwargs) if in_workflow() else _outside_a_run(partial(operation, *args, **kwargs))
+        if in_workflow():
+            return operation(*args, **kwargs)
+        return _outside_a_run(partial(operation, *args, **kwargs))
 
     return cast(F, call)
 

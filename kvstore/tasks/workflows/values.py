@@ -21,19 +21,22 @@ async def now(name: str) -> datetime:
     """Return the cluster's time in UTC, as of when the run first came to this call. `name` says what it is for."""
     journal = current_run().journal
     entry = await _recorded("now", name, lambda: f'{{"offset_ms":{journal.offset_ms}}}')
-    return datetime.fromtimestamp((entry.time_ms - json.loads(entry.data)["offset_ms"]) / 1000, UTC)
+    unix_ms = entry.time_ms - json.loads(entry.data)["offset_ms"]
+    return datetime.fromtimestamp(unix_ms / 1000, UTC)
 
 
 @awaited
 async def random(name: str) -> float:
     """Return a random number from 0 to below 1, which is the same in every replay. `name` says what it is for."""
-    return float((await _recorded("random", name, lambda: repr(secrets.SystemRandom().random()))).data)
+    entry = await _recorded("random", name, lambda: repr(secrets.SystemRandom().random()))
+    return float(entry.data)
 
 
 @awaited
 async def uuid(name: str) -> UUID:
     """Return a random UUID, which is the same in every replay. `name` says what it is for."""
-    return UUID(json.loads((await _recorded("uuid", name, lambda: f'"{uuid4()}"')).data))
+    entry = await _recorded("uuid", name, lambda: f'"{uuid4()}"')
+    return UUID(json.loads(entry.data))
 
 
 @awaited

@@ -9,6 +9,7 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_
 from kvstore.client.logs import Logger, log_once, warn
 from kvstore.client.task_ids import check_name
 from kvstore.common import codec
+from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited
@@ -26,13 +27,16 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
         A sleep until a `datetime` must have a name.
     """
     run = current_run()
-    wait_ms = _limit("duration", duration)
-    if name or isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
-        check_name("a sleep until a time" if isinstance(duration, datetime) else "a sleep", name)
+    wait_ms = _checked_ms("duration", duration)
+    if isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
+        check_name("a sleep until a time", name)
+    elif name:
+        check_name("a sleep", name)
+
     operation = run.operation("sleep", name, name or wait_ms)
     if not name:
         run.note_sleep(operation, wait_ms)
-    begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _left(run, duration)})
+    begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
     await run.wait(operation, begun, f"sleep {name}".rstrip())
 
 
@@ -52,20 +56,27 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     if isinstance(kind, int | float | timedelta):
         raise InvalidOption(f"the second argument of wait_for is a type; did you mean timeout={kind!r}?")
     if timeout is not None:
-        _limit("timeout", timeout)
+        _checked_ms("timeout", timeout)
 
     def fields() -> dict[str, Any]:
-        return {"wait_ms": None if timeout is None else _left(run, timeout)}
+        return {"wait_ms": None if timeout is None else _remaining_ms(run, timeout)}
 
     # A signal that is there already is taken without an entry, so that competing waits get signals in their order.
     operation = run.operation("wait", name, name)
-    entry = begun = await run.record(operation, Kind.WAIT, fields, signal=name)
+    begun = await run.record(operation, Kind.WAIT, fields, signal=name)
+    entry = begun
     if begun.kind == Kind.WAIT:
         entry = await run.wait(operation, begun, f"signal {name}", name)
-    if (unknown := run.unknown_result(entry)) is not None and entry.kind != Kind.TIMEOUT:
-        return unknown
     if entry.kind == Kind.TIMEOUT:
         raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
+    return _signal_value(run, entry, name, kind)
+
+
+def _signal_value(run: Run, entry: JournalEntry, name: str, kind: Any) -> Any:
+    unknown = run.unknown_result(entry)
+    if unknown is not None:
+        return unknown
+
     warn(codec.key_warning(f"the signal {name}", entry.data, kind))
     if kind in (bool, int, float) and entry.data.startswith(b'"'):
         log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=kind.__name__)
@@ -75,10 +86,15 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
         raise run.causes.add(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
 
 
-def _limit(option: str, value: Duration | datetime) -> int:
-    return time_ms(option, value) if isinstance(value, datetime) else duration_ms(option, value)
+def _checked_ms(option: str, value: Duration | datetime) -> int:
+    """Validate a duration or a time, and return it in milliseconds."""
+    if isinstance(value, datetime):
+        return time_ms(option, value)
+    return duration_ms(option, value)
 
 
-def _left(run: Run, value: Duration | datetime) -> int:
-    now_ms = run.journal.now_ms - run.journal.offset_ms if isinstance(value, datetime) else 0
-    return max(_limit("", value) - now_ms, 0)
+def _remaining_ms(run: Run, value: Duration | datetime) -> int:
+    remaining_ms = _checked_ms("", value)
+    if isinstance(value, datetime):
+        remaining_ms -= run.journal.now_ms - run.journal.offset_ms
+    return max(remaining_ms, 0)

@@ -237,7 +237,7 @@ async def test_a_worker_logs_an_outage_and_its_end_once(member, caplog, monkeypa
         return [word for one in caplog.messages for word in ("is unreachable", "reachable again") if word in one]
 
     monkeypatch.setattr(resumption, "OUTAGE_SECONDS", 0)
-    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.INFO, "kvstore.tasks.worker")
     async with Relay(member.address) as relay, App(relay.at) as app, working(app):
         await until(lambda: any(call.path.endswith("/Work") for link in relay.links for call in link.calls.values()))
         target, relay.target = relay.target, ("127.0.0.1", free_ports(1)[0])

@@ -349,43 +349,6 @@ async def test_a_merged_write_returns_the_previous_value(client: Client) -> None
     assert result.responses[0].prev_kv.value == b"0"
 
 
-async def test_reading_a_ttl_that_an_increment_or_a_nested_step_sets_warns(client: Client) -> None:
-    await client.put("old", "1", ttl=60)
-    change = Change(mock.Mock(client=client))
-    change.increment("old", ttl=5)
-    change.increment("new", ttl=5)
-    change.txn(then=[txn.get("old"), txn.put("nested", ttl=5)])
-    assert await change.attl("old")
-    for key in ("new", "nested"):
-        with pytest.warns(UserWarning, match="stored TTL"):
-            await change.attl(key)
-
-
-async def test_reading_a_ttl_that_an_earlier_step_replaces_warns(member: RunningMember, client: Client) -> None:
-    await client.put("a", ttl=60)
-    app = App(member.url)
-    async with app.transaction() as change:
-        change.put("a", keep_ttl=True)
-        change.put("b", ttl=5)
-        assert await change.attl("a")
-        change.expire("a", None)
-        for key in "ab":
-            with pytest.warns(UserWarning, match="stored TTL"):
-                await change.attl(key)
-    await app.client.close()
-
-
-def test_a_nested_comparison_of_a_key_that_an_earlier_step_changes_warns() -> None:
-    change = Change()
-    change.txn([txn.value("a").equals("")])
-    change.put("a")
-    change.delete("b/", prefix=True)
-    change.txn([txn.value("c").equals(""), txn.version("a").equals(0)])
-    for key in ("a", "b/1"):
-        with pytest.warns(UserWarning, match="compares the stored key"):
-            change.txn([txn.value(key).equals("")])
-
-
 async def test_an_id_that_is_not_a_dead_letter_warns(client: Client) -> None:
     await client.set_subscription("mail", topic="orders")
     with pytest.warns(UserWarning, match="typo is not a dead letter"):

@@ -132,8 +132,7 @@ async def test_invalid_call_is_rejected_without_sending_a_request() -> None:
     ):
         with pytest.raises(InvalidOption, match=text):
             await call
-    with pytest.warns(UserWarning, match="do not fit the task stub"):
-        assert App().task(name="stub")(lambda: None).task(1).payload == b"[[1],{}]"
+    assert App().task(name="stub")(lambda: None).task(1).payload == b"[[1],{}]"
     with pytest.raises(ValueError, match="already registered"):
         app.task(name="double")(lambda: None)
     with pytest.raises(InvalidOption, match="generator"):

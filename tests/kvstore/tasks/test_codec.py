@@ -204,8 +204,6 @@ def test_error_for_a_wrappers_ambiguous_positional_arguments_suggests_keywords()
 
     with pytest.raises(InvalidOption, match="pass yours by keyword"):
         wrapper.task(Decimal(5))
-    with pytest.warns(UserWarning, match="of type str will arrive as Decimal; .* by keyword"):
-        wrapper.task(5, "12")
     assert InlineAttempt().run(wrapper, amount=Decimal(5), note="12") == ["Decimal('5')", "'12'"]
 
 

@@ -1,21 +1,20 @@
 """What would lose or skip something without an error works or is reported. Correct use gets no warning."""
 
+import asyncio
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
 
-import prometheus_client
 import pydantic
 import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.logs import log_once
-from kvstore.tasks import App, Attempt, InlineAttempt, TaskFailed, Worker, current
+from kvstore.tasks import App, Attempt, InlineAttempt, Retry, TaskFailed, Worker, current
 from kvstore.tasks.signature import Signature
-from kvstore.tasks.worker.metrics import Metrics
-from kvstore.tasks.workflows import child, step, wait_for
+from kvstore.tasks.workflows import step, wait_for
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
@@ -53,19 +52,15 @@ async def test_the_stored_id_of_a_follow_up_leads_to_the_task_that_has_its_uniqu
             assert (await app.handle(stored).info()).id == first.id
 
 
-@pytest.mark.parametrize(
-    ("option", "has_signal", "looks", "count"),
-    [("unique_key", False, False, 1), ("unique_key", False, True, 0), ("id", False, False, 1), ("id", True, False, 1)],
-)
-async def test_transaction_that_a_duplicate_has_prevented(app, warned, option, has_signal, looks, count):
+@pytest.mark.parametrize(("option", "has_signal"), [("unique_key", False), ("id", False), ("id", True)])
+async def test_transaction_that_a_duplicate_has_prevented(app, option, has_signal):
     run = app.workflow(name="run")(lambda: None).using(**{option: "k"})
     await app.submit(run)
     async with app.transaction() as change:
         id_ = change.submit(run)
         change.signal(id_, "go") if has_signal else change.put("key")
-    assert not looks or change.duplicates
-    del change
-    assert warned("did not commit") == count
+    assert change.duplicates
+    assert not change.succeeded
 
 
 async def test_setting_a_schedule_warns_of_what_it_undoes_or_ignores(app):
@@ -121,12 +116,22 @@ async def test_keys_of_a_signal_that_arrive_as_text_cause_a_warning(app):
             assert await handle.result(30) == [[1], ["1"], ["1"]]
 
 
-async def test_worker_warns_when_it_deletes_a_schedule(app, warned):
+async def test_ordinary_events_of_a_worker_are_no_warnings(app):
+    @app.task
+    async def cancelled_after_a_retry():
+        if current().number == 1:
+            raise Retry(after=0)
+        await app.handle(current().id).cancel()
+        await asyncio.Event().wait()
+
     await app.client.tasks.set_schedule("old", mail.task(), every=3600, owner=app.name)
-    app.task(name="any")(lambda: None)
-    for _ in range(2):
-        await Worker(app, until_empty=True).run()
-        assert warned("schedules synchronized") == 1
+    await app.submit(cancelled_after_a_retry)
+    with capture_logs() as lines:
+        async with working(app):
+            await until(lambda: any(line["event"].startswith("task stopped") for line in lines))
+    levels = {line["event"].partition(";")[0]: line["log_level"] for line in lines}
+    for event in ("schedules synchronized", "task asked for a retry", "task stopped"):
+        assert levels[event] == "info"
 
 
 async def test_long_errors_and_progress_texts_are_marked_where_they_are_cut(app):
@@ -148,30 +153,25 @@ async def test_long_errors_and_progress_texts_are_marked_where_they_are_cut(app)
 
 
 @pytest.mark.parametrize("is_odd", [False, True])
-def test_failed_run_reports_a_changed_exception_an_unexpected_retry_and_its_children(warned, is_odd):
+def test_failed_run_reports_a_changed_exception(warned, is_odd):
     app = App()
-    later = app.task(name="later", delay=10**6)(lambda: None)
 
     def parse():
         return pydantic.TypeAdapter(int).validate_python("x") if is_odd else int("x")
 
-    @app.workflow(retries=0)
+    @app.workflow
     async def order():
-        if is_odd:
-            await child(later)
-        await (step if is_odd else step.using(retries=1))(parse)
+        await step(parse)
 
     log_once.cache_clear()
     with pytest.raises(TaskFailed):
         InlineRun().run(order)
-    assert [warned(text) for text in ("another class", "retries=0", "children go on")] == [is_odd] * 3
+    assert warned("another class") == is_odd
 
 
-async def test_group_that_is_left_blocked_is_reported_and_keeps_a_dismissed_task(app, warned):
+async def test_group_keeps_a_dismissed_task(app):
     member = mail.task()
     group = await app.submit_group([member], app.task(name="final")(lambda: None))
-    await Worker(app, until_empty=True).run()
-    assert warned("final task is blocked") == 1
     await app.handle(member.id).cancel()
     await app.handle(member.id).dismiss()
     assert (await app.client.tasks.get(member.id)).state == "cancelled"
@@ -180,32 +180,15 @@ async def test_group_that_is_left_blocked_is_reported_and_keeps_a_dismissed_task
     await app.handle(member.id).dismiss()
 
 
-@pytest.mark.parametrize(("isolated", "has_metric"), [(True, False), (False, True), (True, True)])
-def test_worker_warns_that_metrics_of_isolated_tasks_are_missing(warned, monkeypatch, isolated, has_metric):
-    app, default, generate = App(), prometheus_client.CollectorRegistry(), prometheus_client.generate_latest
-    monkeypatch.setattr(prometheus_client, "generate_latest", lambda registry=default: generate(registry))
-    prometheus_client.PlatformCollector(default)
-    if has_metric:
-        prometheus_client.Counter("mails", "Mails.", registry=default)
-    app.task(name="send", isolated=isolated)(lambda: None)
-    log_once.cache_clear()
-    Metrics("", app.functions, {}, str)._respond("/metrics", None)
-    assert warned("isolated tasks") == (isolated and has_metric)
-
-
 @pytest.mark.filterwarnings("error::UserWarning")
-def test_task_defaults_that_miss_a_registered_function():
-    app = App()
-    app.task_defaults["queue"] = "shop"
-    app.task_defaults["on_failure"] = app.task(name="handler", retries=1)(lambda: None)
-    app.task_defaults.update(queue="shop", retries=5)
-    with pytest.warns(UserWarning, match="queue.*handler"):
-        app.task_defaults["queue"] = "mail"
-    with pytest.warns(UserWarning, match="keep.*handler"):
-        app.task_defaults = {**app.task_defaults, "keep": 5}
-    with pytest.warns(UserWarning, match="backoff.*handler"):
-        app.task_defaults |= {"backoff": 5}
-    assert app.task(name="later")(lambda: None).queue == "mail"
+def test_task_defaults_apply_to_the_functions_that_are_registered_later():
+    app = App(task_defaults={"queue": "shop"})
+    first = app.task(name="first")(lambda: None)
+    app.task_defaults["queue"] = "mail"
+    second = app.task(name="second")(lambda: None)
+    app.task_defaults = {}
+    third = app.task(name="third")(lambda: None)
+    assert [first.queue, second.queue, third.queue] == ["shop", "mail", "default"]
 
 
 @pytest.mark.filterwarnings("error::UserWarning")

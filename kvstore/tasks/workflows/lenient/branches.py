@@ -18,8 +18,7 @@ class LenientBranch(Branch):
     position = 0  # the record of its last operation, in a replay
     has_seen_cancel = False  # `Cancelled` was raised in it
     is_persisting = False  # it has come back to its work after that
-    late_parent: "LenientBranch | None" = None  # has started it after the cancellation began
-    left_running: tuple[Branch, ...] = ()  # the branches of the last `gather` that has raised in it
+    late_parent: "LenientBranch | None" = None  # its parent, if it was started after the cancellation began
 
     def _inherit(self, parent: Branch) -> None:
         assert isinstance(parent, LenientBranch)
@@ -28,8 +27,8 @@ class LenientBranch(Branch):
         self.position = parent.position
         self.has_seen_cancel = parent.has_seen_cancel
         self.is_persisting = parent.is_persisting
-        self.late_parent = parent if self.branches.is_cancelled else None
-        self.left_running = parent.left_running
+        if self.branches.is_cancelled:
+            self.late_parent = parent
 
     def calling_site(self) -> Site:
         return site_of(calling_frames(), self.site)
@@ -50,10 +49,11 @@ class LenientBranch(Branch):
         return self.site.is_exiting or super().is_exiting
 
     def result(self) -> Any:
+        """A branch that gets `Cancelled` from this call has seen the cancellation too."""
         try:
             return super().result()
         except Exception as error:
-            caller = asyncio._get_running_loop() and asyncio.current_task()
+            caller = asyncio.current_task() if asyncio._get_running_loop() else None
             if isinstance(caller, LenientBranch) and has_cancelled(error):
                 caller.has_seen_cancel = True
             raise
@@ -68,9 +68,8 @@ class LenientBranch(Branch):
     def note_throw(self, error: BaseException) -> None:
         # A `TaskGroup` cancels its parent when a task has failed, and raises that task's exception itself.
         is_from_group = self.branches.is_passing_cancel and isinstance(error, asyncio.CancelledError)
-        self.has_seen_cancel |= is_from_group or has_cancelled(error)
-        if (gathered := getattr(self.awaited, "_children", ())) and not has_cancelled(error):
-            self.left_running = tuple(task for task in gathered if isinstance(task, Branch) and not task.done())
+        if is_from_group or has_cancelled(error):
+            self.has_seen_cancel = True
 
 
 @final

@@ -19,16 +19,9 @@ class Line(NamedTuple):
     number: int
 
     @property
-    def handler(self) -> frozenset[int]:
-        """The lines of the innermost `except` or `finally` block around this one, if there is such a block."""
-        return min([lines for lines in _handlers(self.code) if self.number in lines], key=len, default=frozenset())
-
-    @property
-    def precedes_work(self) -> bool:
-        """Whether an operation follows in the line's innermost handler, or else in its function."""
-        lines = _instructions(self.code)
-        later = [number for number in self.handler or lines if number > self.number]
-        return any(_is_work(instruction) for number in later for instruction in lines[number])
+    def is_in_handler(self) -> bool:
+        """Whether the line is in an `except` or `finally` block."""
+        return any(self.number in lines for lines in _handlers(self.code))
 
 
 @_cached
@@ -46,10 +39,6 @@ def line_digest(line: Line) -> int:
     return short_digest(sorted(words))
 
 
-def _is_work(instruction: dis.Instruction) -> bool:
-    return instruction.opname == "GET_AWAITABLE" or instruction.argval in ("step", "child")
-
-
 @_cached
 def _instructions(code: CodeType) -> dict[int, list[dis.Instruction]]:
     by_line = defaultdict(list)
@@ -59,7 +48,9 @@ def _instructions(code: CodeType) -> dict[int, list[dis.Instruction]]:
 
 
 def _line_number(instruction: dis.Instruction) -> int:
-    return (instruction.positions.lineno if instruction.positions else None) or 0
+    if instruction.positions is None:
+        return 0
+    return instruction.positions.lineno or 0
 
 
 @_cached
@@ -71,15 +62,21 @@ def _handlers(code: CodeType) -> list[frozenset[int]]:
     """
     instructions = list(dis.get_instructions(code))
     table = cast(Any, dis.Bytecode(code)).exception_entries
+    # By the offset of an instruction: where an exception in it jumps to.
     targets = {offset: row.target for row in table for offset in range(row.start, row.end)}
-    blocks: dict[int, set[int]] = {}  # by that target
-    starts: set[int] = set()
+
+    blocks: dict[int, set[int]] = {}  # the lines of each handler, by its target
+    starts: set[int] = set()  # the offset at which each handler begins
     for first, second in pairwise(instructions):
         if first.opname == "PUSH_EXC_INFO" and second.opname != "WITH_EXCEPT_START":
             blocks[targets[first.offset]] = set()
             starts.add(first.offset)
+
+    # Follow an exception outwards from each call, through all blocks that enclose the call.
     for instruction in instructions:
-        target = targets.get(instruction.offset) if instruction.opname in _CALLS else None
+        if instruction.opname not in _CALLS:
+            continue
+        target = targets.get(instruction.offset)
         while target is not None:
             if target in starts:  # the instruction is in the `try` block of this handler
                 target = targets[target]

@@ -16,14 +16,16 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final, cast, final
 
-from kvstore.client.logs import Logger, log_once
+from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.causes import Causes
 from kvstore.tasks.workflows.deliveries import Want
-from kvstore.tasks.workflows.errors import Cancelled, Causes, has_cancelled
+from kvstore.tasks.workflows.errors import Cancelled, has_cancelled
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation
 
@@ -52,7 +54,7 @@ class Cancellation:
         self._stop = stop
         self._branches = cast(LenientBranches, loop.branches)
         self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
-        self.refused: list[LenientOperation] = []  # those that it has raised an exception in before they began
+        self.refused: list[LenientOperation] = []  # the operations that got `Cancelled` before they began
         self._refusals: Counter[LenientBranch] = Counter()
         # By branch and site: the branch's refusals when a handler first paused there after the cancellation.
         self._pauses: dict[tuple[int, int], int] = {}
@@ -61,10 +63,12 @@ class Cancellation:
 
     @property
     def is_raised(self) -> bool:
+        """Whether step 3 has been taken."""
         return self._branches.is_cancelled
 
     @property
     def is_beginning(self) -> bool:
+        """Whether step 2 is in progress."""
         return self._has_begun and not self._journal.cancelling
 
     @property
@@ -74,16 +78,21 @@ class Cancellation:
     @property
     def closed_from(self) -> float:
         """What arrives after a request must not overtake it: it may be the end of a child that was cancelled."""
-        return self._journal.cancel_requests[0] if self.is_requested else inf
+        if not self.is_requested:
+            return inf
+        return self._journal.cancel_requests[0]
 
     def goes_first(self, want: Want) -> bool:
         """Cleanup and the compensation of a failure go first. So does what new code runs before recorded steps."""
         if want.is_wait:
             return False
         operation = operation_of(want)
-        is_behind = self._replay.is_behind(operation.branch, self._journal.cancelling or inf)
-        is_added = not want.due_ms and (is_behind or self._replay.is_placed(operation))
-        return operation.is_handling or operation.site.is_cleanup or want.is_interrupted or is_added
+        if want.is_interrupted or _is_cleanup(operation):
+            return True
+        if want.due_ms:
+            return False
+        limit = self._journal.cancelling or inf
+        return self._replay.is_behind(operation.branch, limit) or self._replay.is_placed(operation)
 
     @property
     def may_begin(self) -> bool:
@@ -96,31 +105,23 @@ class Cancellation:
 
     def report_skipped(self, operations: Sequence[Operation]) -> str:
         """Log the steps and children among the operations, and return a note for the timeline if there are any."""
-        names = list({operation.name: None for operation in operations if operation.has_effect})[:NAMES_MAX]
+        distinct = dict.fromkeys(operation.name for operation in operations if operation.has_effect)
+        names = list(distinct)[:NAMES_MAX]
         if not names or self._journal.store.is_dry:
             return ""
-        log.warning("a cancellation has kept steps from running", task=self._journal.store.id, steps=names)
+        log.info("a cancellation has kept steps from running", task=self._journal.store.id, steps=names)
         return f"skipped: {', '.join(names)}"
 
     def raise_in_operations(self) -> None:
+        """Take step 3."""
         self._branches.is_cancelled = True
         self._replay.delivered = max(self._replay.delivered, self._journal.cancelling)
         self._replay.passed = max(self._replay.passed, self._journal.cancelling)
         for want in self._deliveries.wants:
-            self._warn_of_interruption(operation_of(want))
             if want.operation.kind != "timer" and not want.done():  # a timeout may enclose the compensation
                 want.set_exception(self.error())
         for slot in list(self._journal.undelivered):
             self._deliveries.offer(slot)
-
-    def _warn_of_interruption(self, operation: LenientOperation) -> None:
-        """A pause that ends its block is the backoff of a retry loop, so to interrupt it skips nothing."""
-        store = self._journal.store
-        site = operation.site
-        if store.is_dry or operation.is_timeout or not (operation.is_handling or site.is_cleanup):
-            return
-        if operation.kind == "result" or site.precedes_work:
-            log_once(log, "a cancellation has interrupted compensation or cleanup", task=store.id, line=site.line)
 
     def error(self) -> Exception:
         numbers = [*self._journal.cancel_requests, self._journal.cancelling]
@@ -128,15 +129,14 @@ class Cancellation:
 
     def check(self, operation: LenientOperation) -> None:
         """Raise if the operation is the first of its branch since the cancellation, or repeats its work."""
-        branch = operation.branch
-        if operation.kind != "timer" and not operation.is_checked:
-            is_first = self.is_raised and not (operation.is_handling or operation.record or branch.has_seen_cancel)
-            if is_first and not (operation.has_effect and operation.site.is_cleanup):
-                self._work.add((operation.site.path, operation.name))
-                self.refused.append(operation)
-                branch.has_seen_cancel = True
-                raise self.error()
-            self.check_repetition(operation)
+        if operation.kind == "timer" or operation.is_checked:
+            return
+        if self.is_raised and _must_learn_of_cancellation(operation):
+            self._work.add((operation.site.path, operation.name))
+            self.refused.append(operation)
+            operation.branch.has_seen_cancel = True
+            raise self.error()
+        self.check_repetition(operation)
 
     def check_repetition(self, operation: LenientOperation) -> None:
         """A branch that has caught the exception may clean up after the `except` block, but not resume its loop.
@@ -153,12 +153,15 @@ class Cancellation:
 
     def _is_repetition(self, operation: LenientOperation) -> bool:
         branch = operation.branch
-        if not (operation.is_handling or operation.site.is_cleanup):
+        if not _is_cleanup(operation):
             return branch.is_persisting or (operation.site.path, operation.name) in self._work
         if operation.kind not in ("sleep", "timer"):
             return False
+
+        # If the branch was refused since it first paused here, this pause is the backoff of a retry loop.
         refusals = self._refusals[branch]
-        return self._pauses.setdefault((branch.id, operation.site.path), refusals) != refusals
+        refusals_at_first_pause = self._pauses.setdefault((branch.id, operation.site.path), refusals)
+        return refusals != refusals_at_first_pause
 
     def _refuse(self, operation: LenientOperation) -> BaseException:
         self.refused.append(operation)
@@ -174,10 +177,14 @@ class Cancellation:
         return self.error()
 
     def delay_end(self, branch: LenientBranch, error: Exception) -> asyncio.Future[None] | None:
-        if not (self.is_raised and branch.depth and has_cancelled(error)):
+        """Return a future that keeps a branch from ending with `Cancelled` before step 4, or None if it may end."""
+        if not self.is_raised or branch.depth == 0:
+            return None
+        if not has_cancelled(error):
             return None
         branch.has_seen_cancel = True
-        future = self._ending[branch] = self._loop.create_future()
+        future = self._loop.create_future()
+        self._ending[branch] = future
         return future
 
     def spread(self) -> bool:
@@ -185,24 +192,47 @@ class Cancellation:
         if not self.is_raised or self._deliveries.compensations:
             return False
         self._ending = {branch: future for branch, future in self._ending.items() if not future.done()}
-        # A branch that awaits another one gets that one's exception.
-        unaware = [
-            one
-            for one in cast(dict[LenientBranch, None], self._branches.live)
-            if not (one.has_seen_cancel or isinstance(one.awaited, asyncio.Task))
-        ]
-        depth = max([one.depth for one in (*unaware, *self._ending)], default=-1)
-        if reached := [one for one in unaware if one.depth == depth]:
-            for branch in reached:  # one at a time, since the first may release a lock that the next one waits for
-                if not (branch.has_seen_cancel or branch.done() or isinstance(branch.awaited, asyncio.Task)):
-                    branch.throw(self.error())
-                    self._loop.run_ready()
-                    if self._loop.host_calls:
-                        break
+        live = cast(dict[LenientBranch, None], self._branches.live)
+        unaware = [branch for branch in live if _is_unaware(branch)]
+        depth = max([branch.depth for branch in (*unaware, *self._ending)], default=-1)
+
+        innermost = [branch for branch in unaware if branch.depth == depth]
+        if innermost:
+            self._raise_in(innermost)
         else:
-            for branch in [one for one in self._ending if one.depth == depth]:
-                self._ending.pop(branch).set_result(None)
-            self._branches.is_passing_cancel = True
-            self._loop.run_ready()
-            self._branches.is_passing_cancel = False
+            self._pass_to_parents([branch for branch in self._ending if branch.depth == depth])
         return depth >= 0
+
+    def _raise_in(self, branches: list[LenientBranch]) -> None:
+        for branch in branches:  # one at a time, since the first may release a lock that the next one waits for
+            if branch.done() or not _is_unaware(branch):
+                continue
+            branch.throw(self.error())
+            self._loop.run_ready()
+            if self._loop.host_calls:
+                return
+
+    def _pass_to_parents(self, branches: list[LenientBranch]) -> None:
+        for branch in branches:
+            self._ending.pop(branch).set_result(None)
+        self._branches.is_passing_cancel = True
+        self._loop.run_ready()
+        self._branches.is_passing_cancel = False
+
+
+def _is_cleanup(operation: LenientOperation) -> bool:
+    return operation.is_handling or operation.site.is_cleanup
+
+
+def _must_learn_of_cancellation(operation: LenientOperation) -> bool:
+    """Whether the operation is new work in a branch that the cancellation has not reached."""
+    if operation.branch.has_seen_cancel:
+        return False
+    if operation.is_handling or operation.record:
+        return False
+    return not (operation.has_effect and operation.site.is_cleanup)
+
+
+def _is_unaware(branch: LenientBranch) -> bool:
+    """Whether `Cancelled` has yet to be raised in the branch. A branch that awaits another one gets it from there."""
+    return not branch.has_seen_cancel and not isinstance(branch.awaited, asyncio.Task)

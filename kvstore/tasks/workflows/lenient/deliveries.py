@@ -2,14 +2,18 @@
 
 from collections import defaultdict
 from math import inf
-from typing import final
+from typing import Final, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.deliveries import Deliveries, Want, discard
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
-from kvstore.tasks.workflows.lenient.replay import LenientReplay, operation_of, place_of
+from kvstore.tasks.workflows.lenient.operations import operation_of, place_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
+from kvstore.tasks.workflows.replay import identity_of
+
+PLACE_LEAD: Final = 0.5  # an entry with the place N has the rank N - 0.5, and so is delivered just before entry N
 
 
 @final
@@ -23,10 +27,12 @@ class LenientDeliveries(Deliveries):
         self._unmatched: dict[str, dict[Want, None]] = defaultdict(dict)  # by identity: those without a record
 
     def add(self, want: Want) -> None:
-        self._replay.dropped.pop(operation_of(want), None)
-        if not operation_of(want).is_matched and self._replay.unclaimed:
-            self._unmatched[want.operation.identity][want] = None
-        if self._branches.is_cancelled and (want.operation.is_handling or not want.is_wait):
+        operation = operation_of(want)
+        self._replay.dropped.pop(operation, None)
+        if not operation.is_matched and self._replay.unclaimed:
+            self._unmatched[operation.identity][want] = None
+        may_compensate = operation.is_handling or not want.is_wait
+        if self._branches.is_cancelled and may_compensate:
             self.compensations.add(want)
         super().add(want)
 
@@ -43,38 +49,58 @@ class LenientDeliveries(Deliveries):
 
     def unmatched(self) -> list[Want]:
         """Return the wants that might still adopt a record."""
-        return [want for wants in self._unmatched.values() for want in wants if want.task is None and not want.done()]
+        return [want for wants in self._unmatched.values() for want in wants if _is_unstarted(want)]
 
     def _rank(self, entry: JournalEntry) -> float:
         place = place_of(entry)
-        return place - 0.5 if place else entry.number
+        return place - PLACE_LEAD if place else entry.number
 
     @property
     def limit(self) -> float:
-        """An operation that the cancellation has kept from starting must not take a record of the compensation."""
-        return inf if self._branches.is_cancelled else self._journal.cancelling or inf
+        """The entry after which no record is adopted for now.
+
+        An operation that the cancellation has kept from starting must not take a record of the compensation.
+        """
+        if self._branches.is_cancelled:
+            return inf
+        return self._journal.cancelling or inf
 
     def oldest(self, closed_from: float) -> float:
         while True:
             rank = super().oldest(closed_from)
-            if not (self._unmatched and self._adopt_equal(min(rank, self.limit))):
+            if not self._unmatched:
+                return rank
+            has_adopted = self._adopt_equal(min(rank, self.limit))
+            if not has_adopted:
                 return rank
 
     def promote(self, closed_from: float) -> bool:
         """Deliver a signal or the end of a child to an inserted operation, ahead of its turn."""
-        offers = []
+        events: dict[Want, JournalEntry] = {}
         for want in self.wants:
-            entries = self._journal.undelivered.get(want.slots[-1])
-            if entries and self._replay.is_placed(operation_of(want)):
-                entry = entries[0]
-                if not is_record(entry) and entry.number < closed_from and want.accepts(entry):
-                    offers.append((entry, want))
-        if offers:
-            self._replay.promoted, want = min(offers, key=lambda offer: offer[0].number)
-            self._deliver_from(want.slots[-1], want)
-        return bool(offers)
+            event = self._next_event(want)
+            if event is not None and event.number < closed_from:
+                events[want] = event
+        if not events:
+            return False
+
+        receiver = min(events, key=lambda want: events[want].number)
+        self._replay.promoted = events[receiver]
+        self._deliver_from(receiver.slots[-1], receiver)
+        return True
+
+    def _next_event(self, want: Want) -> JournalEntry | None:
+        """Return the signal or the end of a child that is there for an inserted operation."""
+        entries = self._journal.undelivered.get(want.slots[-1])
+        if not entries or not self._replay.is_placed(operation_of(want)):
+            return None
+        entry = entries[0]
+        if is_record(entry) or not want.accepts(entry):
+            return None
+        return entry
 
     def adopt(self, want: Want, key: str) -> None:
+        """Let a waiting operation claim a record that another call has made."""
         self.remove(want)
         self._replay.claim(want.operation, key)
         operation_of(want).place = 0
@@ -82,31 +108,44 @@ class LenientDeliveries(Deliveries):
 
     def _adopt_equal(self, before: float) -> bool:
         """Give a record whose turn has come to an equal operation, since new code may have changed the branches."""
-        is_next = True
+        position = self._replay.position
+        has_skipped = False  # whether a record from the replay's position on has found no heir
         for key, record in self._replay.unclaimed.items():
             if record.number > before:
                 break
-            want = self._heir(record, is_next=is_next and record.number > self._replay.position)
+            is_next = record.number > position and not has_skipped
+            want = self._heir(record, is_next=is_next)
             if want is not None:
                 self.adopt(want, key)
                 return True
-            is_next &= record.number < self._replay.position
+            if record.number >= position:
+                has_skipped = True
         return False
 
     def _heir(self, record: JournalEntry, *, is_next: bool) -> Want | None:
-        """A timer with another duration adopts only the very next record, and none of another live branch."""
+        """Return the want that adopts the record, preferably one of the record's own branch.
+
+        A timer with another duration adopts only the very next record, and none of another live branch.
+        """
         equal = []
-        similar = []
-        for want in self._unmatched.get(record.key.rpartition(".")[0], ()):
+        similar = []  # from the same line, but with another duration
+        for want in filter(_is_unstarted, self._unmatched.get(identity_of(record), ())):
             operation = operation_of(want)
-            if want.task is not None or want.done():
-                continue
-            has_duration = operation.kind != "timer" or 0 < operation.wait_ms == record.wait_ms
-            if has_duration and not operation.precedes(record):
+            has_same_duration = operation.kind != "timer" or 0 < operation.wait_ms == record.wait_ms
+            if has_same_duration and not operation.precedes(record):
                 equal.append(want)
             elif is_next and operation.has_line_of(record):
                 similar.append(want)
-        own = [want for want in (*equal, *similar) if want.operation.branch.id == record.branch]
-        if record.branch in self._branches.live_ids:
-            similar.clear()
-        return next(iter(own or equal or similar), None)
+
+        for want in (*equal, *similar):
+            if want.operation.branch.id == record.branch:
+                return want
+        if equal:
+            return equal[0]
+        if similar and record.branch not in self._branches.live_ids:
+            return similar[0]
+        return None
+
+
+def _is_unstarted(want: Want) -> bool:
+    return want.task is None and not want.done()

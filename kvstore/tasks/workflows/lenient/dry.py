@@ -12,7 +12,9 @@ from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.errors import UNDECIDED
 from kvstore.tasks.workflows.journal import Journal, Kind
-from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, astray
+from kvstore.tasks.workflows.lenient.operations import LenientOperation
+from kvstore.tasks.workflows.lenient.replay import LenientReplay, astray
+from kvstore.tasks.workflows.replay import identity_of
 from kvstore.tasks.workflows.run import Run
 
 _USES: Final = (  # the special methods of an unknown result
@@ -47,24 +49,39 @@ class Guesses:
     """Gives each step or child without a record the next unclaimed one."""
 
     def __init__(self, replay: LenientReplay) -> None:
-        self.made: dict[str, Failure] = {}  # by the identity of the record: the verdict if the guess is right
+        self.verdicts: dict[str, Failure] = {}  # by the identity of the record: the verdict if the guess is right
         self.is_refuted = False  # the function has come to the step of such a record after all
-        self._replay, replay.guess = replay, self._guess
+        self._replay = replay
+        replay.guess = self._guess
 
     def _guess(self, operation: LenientOperation) -> str | None:
-        effects = self._replay.effects
-        position = self._replay.position
-        self.is_refuted |= operation.identity in self.made
-        if self.is_refuted or not operation.has_effect or any(key.startswith(operation.identity) for key in effects):
+        if operation.identity in self.verdicts:
+            self.is_refuted = True
+        if self.is_refuted or not self._is_new_effect(operation):
             return None
-        if self._replay.was_in_progress(operation):
+
+        record = self._next_record(operation)
+        if record is None:
             return None
-        left = [one for one in effects.values() if one.number > position and not one.is_inserted]
-        found = min(left, key=lambda one: one.branch != operation.branch.id, default=None)
-        if found is None or (found.kind == Kind.CHILD) != (operation.kind == "child"):
+        recorded_kind = "child" if record.kind == Kind.CHILD else "step"
+        if recorded_kind != operation.kind:
             return None
-        self.made[found.key.rpartition(".")[0]] = astray(operation, found)
-        return found.key
+        self.verdicts[identity_of(record)] = astray(operation, record)
+        return record.key
+
+    def _is_new_effect(self, operation: LenientOperation) -> bool:
+        if not operation.has_effect or self._replay.was_in_progress(operation):
+            return False
+        return not any(key.startswith(operation.identity) for key in self._replay.effects)
+
+    def _next_record(self, operation: LenientOperation) -> JournalEntry | None:
+        """Return the next unclaimed record of a step or a child, preferably from the operation's branch."""
+        records = self._replay.effects.values()
+        ahead = [record for record in records if record.number > self._replay.position and not record.is_inserted]
+        for record in ahead:
+            if record.branch == operation.branch.id:
+                return record
+        return ahead[0] if ahead else None
 
 
 class Finding(NamedTuple):
@@ -82,19 +99,22 @@ class DryRun(Protocol):
 
 
 async def find_out(start: Callable[[], Awaitable[DryRun]]) -> Finding:
-    """start: returns a new run on a `DryStore`."""
+    """Do a dry run, and a second one with guesses if that is undecided. `start` returns a new run on a `DryStore`."""
     run = await start()
-    found = await run.play()
+    finding = await run.play()
     if run.replay.reversal is not None:  # a guess about the added steps cannot refute that
-        return found
-    if found.is_complete or not found.added or (found.failure and found.failure.is_released):
-        return found
+        return finding
+    if finding.is_complete or not finding.added:
+        return finding
+    if finding.failure is not None and finding.failure.is_released:
+        return finding
+
     run = await start()
     run.journal.store.allows_io = False
     guesses = Guesses(run.replay)
     await run.play()
     if guesses.is_refuted:
-        return found._replace(failure=None)
-    if guesses.made and run.replay.is_exhausted:
-        return found._replace(failure=next(iter(guesses.made.values())))
-    return found
+        return finding._replace(failure=None)
+    if guesses.verdicts and run.replay.is_exhausted:
+        return finding._replace(failure=next(iter(guesses.verdicts.values())))
+    return finding

@@ -1,7 +1,10 @@
-"""A run of a workflow that is not strict."""
+"""A run of a workflow that is not strict.
+
+This class connects the parts of the mode: cancellation.py raises `Cancelled`, insertions.py and sleeps.py fit changed
+code into the run's past, and replay.py and dry.py stop a replay that would repeat an effect.
+"""
 
 import asyncio
-import json
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -10,25 +13,29 @@ from functools import partial
 from math import inf
 from typing import Any, Final, cast, final
 
+from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.workflows.branches import Branch, is_handling
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import Kind
-from kvstore.tasks.workflows.lenient import warnings
+from kvstore.tasks.workflows.journal import EFFECTS, Kind
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.cancellation import Cancellation
-from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
+from kvstore.tasks.workflows.lenient.deliveries import PLACE_LEAD, LenientDeliveries
 from kvstore.tasks.workflows.lenient.dry import Finding, Unknown, find_out
 from kvstore.tasks.workflows.lenient.insertions import Insertions, Probe
-from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.sleeps import adopt_changed_sleep
 from kvstore.tasks.workflows.lenient.stamps import Stamps
 from kvstore.tasks.workflows.replay import Operation, describe, went_astray
 from kvstore.tasks.workflows.run import POLL_SECONDS, Run, Starter, Verdict
 from kvstore.tasks.workflows.store import DryStore
 
+log = Logger(__name__)
+
+NAMES_MAX: Final = 10  # in a log line
 PROBE_ROUNDS: Final = 200  # a probe gives up after this many rounds of invented entries without a claim
 
 
@@ -65,7 +72,8 @@ class LenientRun(Run):
         assert isinstance(operation, LenientOperation)
         entry = super().entry(operation, kind, **fields)
         entry.is_inserted = self.replay.is_early
-        stamp = self._stamps.make(operation, is_late=operation.is_dropped and kind != Kind.RETRY)
+        is_late = operation.is_dropped and kind != Kind.RETRY
+        stamp = self._stamps.make(operation, is_late=is_late)
         entry.numbers.extend(stamp.numbers())
         if kind == Kind.SLEEP and operation.line:
             entry.data = operation.site.text_digest
@@ -89,28 +97,34 @@ class LenientRun(Run):
         is_past = self._is_inserted(operation)
 
         def fields() -> dict[str, Any]:
-            return {"data": json.dumps(not (is_past or self.replay.is_behind(operation.branch))).encode()}
+            if is_past or self.replay.is_behind(operation.branch):
+                return {"data": b"false"}
+            return {"data": b"true"}
 
-        return (await self.record(operation, Kind.PATCH, fields)).data != b"false"
+        entry = await self.record(operation, Kind.PATCH, fields)
+        return entry.data != b"false"
 
     def _is_inserted(self, operation: LenientOperation) -> bool:
-        is_candidate = self.is_repeatable and operation in self.replay.unrecorded
-        return is_candidate and self._stamps.is_new(operation) and not self.replay.may_adopt(operation)
+        if not self.is_repeatable or operation not in self.replay.unrecorded:
+            return False
+        return self._stamps.is_new(operation) and not self.replay.may_adopt(operation)
 
     def _must_pause(self, operation: Operation) -> bool:
         return super()._must_pause(operation) or self.is_cancelled
 
     def _admit(self, want: Want, /) -> None:
         operation = operation_of(want)
-        if operation.is_handling and self.replay.unclaimed and (error := sys.exception()) is not None:
-            operation.handled = repr(error)
+        if operation.is_handling and self.replay.unclaimed:
+            error = sys.exception()
+            if error is not None:
+                operation.handled = repr(error)
+
         self._cancellation.check(operation)
         if self._is_inserted(operation):
             self.replay.give_place(operation)
-        if operation.has_effect and not want.due_ms and not want.is_wait:
+        starts_at_once = not want.due_ms and not want.is_wait
+        if operation.has_effect and starts_at_once:
             self.replay.note_call(operation)
-            if operation.is_handling and not (operation.record or self.journal.store.is_dry):
-                warnings.warn_of_overtaking(operation, self.function.name)
 
     def _interrupt(self, want: Want) -> None:
         self.replay.dropped[operation_of(want)] = None
@@ -118,59 +132,91 @@ class LenientRun(Run):
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         super()._branch_raises(branch, error)
-        return None if self.is_closed else self._cancellation.delay_end(cast(LenientBranch, branch), error)
+        if self.is_closed:
+            return None
+        return self._cancellation.delay_end(cast(LenientBranch, branch), error)
 
     # The attempt
 
     async def advance(self) -> Suspension | None:
         suspension = await super().advance()
         if self.replay.unclaimed and self._has_claimed_all:
-            if failure := self.replay.verdict(is_complete=True):
+            failure = self.replay.verdict(is_complete=True)
+            if failure is not None:
                 raise RunStopped(failure)
-            warnings.warn_of_unused(self.journal, self.replay, is_finished=suspension is None)
+            self._log_unused_records(is_finished=suspension is None)
+
         if suspension is None:
             self.closing_note = self._cancellation.report_skipped(self._cancellation.refused)
-        else:
-            warnings.warn_of_new_wait(self.replay, self.function.name)
-            if self._is_handing_over:
-                suspension.seen = self._stamps.seen_at_hand_over()
+        elif self._is_handing_over:
+            suspension.seen = self._stamps.seen_at_hand_over()
         return suspension
+
+    def _log_unused_records(self, *, is_finished: bool) -> None:
+        """Log the steps that the code has lost, with the new ones. A step that was renamed and moved is in both."""
+        journal = self.journal
+        # During a deploy, the older code does not come to the steps that the newer code has inserted.
+        unused = {describe(record) for record in self.replay.effects.values() if is_finished or not record.is_inserted}
+        if not unused:
+            return
+
+        recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.loaded]
+        added = {describe(entry) for entry in recent if entry.kind in EFFECTS} - unused
+        if added or is_finished:
+            log.info(
+                "the replay left records unused; the code has changed",
+                task=journal.store.id,
+                records=tuple(sorted(unused)[:NAMES_MAX]),
+                new=tuple(sorted(added)[:NAMES_MAX]),
+            )
 
     @property
     def _has_claimed_all(self) -> bool:
         """No further records would be claimed, as they might after a wait that new code has added."""
         if self.is_finished or self.replay.is_exhausted:
             return True
-        waiting = map(operation_of, self.deliveries.wants)
-        is_added = any(call.is_inserted or not (call.record or call.kind == "result") for call in waiting)
-        return not (is_added or self._actions.ready_steps)
+        if self._actions.ready_steps:
+            return False
+        return not any(_is_added(operation_of(want)) for want in self.deliveries.wants)
 
     async def _deliver_all(self) -> None:
         """Also make sure that no action starts in a replay that goes astray."""
         while True:
             await super()._deliver_all()
-            has_work = self._actions.ready_steps or self._actions.ready_writes or self._cancellation.is_requested
-            if not (has_work and self.replay.is_unchecked) or self.journal.store.is_dry:
+            if not self._needs_verdict():
                 return
             self.replay.is_unchecked = False
-            if self.replay.verdict(is_complete=True) and (failure := await self._look_ahead()):
-                raise RunStopped(failure)
+            may_go_astray = self.replay.verdict(is_complete=True) is not None
+            if may_go_astray:
+                failure = await self._look_ahead()
+                if failure is not None:
+                    raise RunStopped(failure)
+
+    def _needs_verdict(self) -> bool:
+        """Whether an unchecked replay is about to have an effect."""
+        if not self.replay.is_unchecked or self.journal.store.is_dry:
+            return False
+        if self._actions.ready_steps or self._actions.ready_writes:
+            return True
+        return self._cancellation.is_requested
 
     async def _deliver_next(self) -> bool:
         cancellation = self._cancellation
         self.replay.note_blocked()
         if cancellation.spread():
             return True
+
         # A signal must not go to a branch that the function has left behind.
         closed_from = 0 if self.root.done() else cancellation.closed_from
         rank = self.deliveries.oldest(closed_from)
-        if self.replay.unclaimed and rank > self.replay.passed + 0.5 and await self._examine_change(rank):
+        if self.replay.unclaimed and await self._examine_change(rank):
             return True
         if self._is_held(rank):
             if self.deliveries.promote(closed_from):
                 return True
             rank = inf
-        if 0 < self.journal.cancelling < rank and not self.is_finished and cancellation.may_begin:
+
+        if self._is_cancelled_before(rank):
             self.is_cancelled = True
             self.is_root_cancelled = not self.root.done()
             cancellation.raise_in_operations()
@@ -182,11 +228,25 @@ class LenientRun(Run):
             self._deliver()
         return True
 
+    def _is_cancelled_before(self, rank: float) -> bool:
+        """Whether the turn of the CANCELLING entry has come."""
+        if not 0 < self.journal.cancelling < rank:
+            return False
+        return not self.is_finished and self._cancellation.may_begin
+
+    def _is_ahead(self, rank: float) -> bool:
+        """Whether an entry comes after the replay's current point, and after what is inserted there."""
+        place = self.replay.passed + 1
+        return rank > place - PLACE_LEAD
+
     async def _examine_change(self, rank: float) -> bool:
         """If the replay is about to pass a record, find out why. Returns whether something may have changed."""
         insertions = self._insertions
-        if self._is_probe or not insertions.is_passing_record(min(rank, self.deliveries.limit)):
+        if self._is_probe or not self._is_ahead(rank):
             return False
+        if not insertions.is_passing_record(min(rank, self.deliveries.limit)):
+            return False
+
         if insertions.probe is None or insertions.is_outdated(insertions.probe):
             insertions.probe = await self._probe()
             return True
@@ -194,13 +254,15 @@ class LenientRun(Run):
 
     def _is_held(self, rank: float) -> bool:
         """Whether the entry with this rank must wait for an inserted operation."""
-        if rank <= self.replay.passed + 0.5:
+        if not self._is_ahead(rank):
             return False
         insertions = self._insertions
         before = min(rank, self.deliveries.limit)
         # A branch that the function has left behind gets no signal, so its wait would hold the run for ever.
-        may_be_stuck = not self.root.done() and insertions.is_passing_record(before)
-        return insertions.holds(insertions.missed_record(before) if may_be_stuck else None)
+        missed = None
+        if not self.root.done() and insertions.is_passing_record(before):
+            missed = insertions.missed_record(before)
+        return insertions.holds(missed)
 
     def _start_actions(self) -> None:
         actions = self._actions
@@ -216,27 +278,27 @@ class LenientRun(Run):
         """`Cancelled` at an added wait would skip the compensation of what the run has done behind that wait."""
         if self._is_probe or self.root.done():
             return
-        if (record := self._insertions.ended_behind_wait()) is not None:
+        record = self._insertions.ended_behind_wait()
+        if record is not None:
             past = f"entry {record.number} of the journal, {describe(record)}"
             raise RunStopped(went_astray("", f"it is cancelled at a wait that was added before {past}"))
 
     def _may_start(self, want: Want) -> bool:
-        if want.is_effect and self._cancellation.is_requested and not self._cancellation.goes_first(want):
+        is_stopped = want.is_effect and self._cancellation.is_requested
+        if is_stopped and not self._cancellation.goes_first(want):
             return False
         return super()._may_start(want) and self._insertions.may_start(want)
 
     def result(self) -> Any:
-        if not self.is_root_cancelled:
-            return super().result()
-        if self._has_ignored_cancel():
+        if self.is_root_cancelled and self._has_ignored_cancel():
             raise self._cancellation.error()
-        result = super().result()
-        warnings.warn_of_general_handler(self.causes, self.function._code, self.function.name)
-        return result
+        return super().result()
 
     def _has_ignored_cancel(self) -> bool:
         """Only a function that has caught `Cancelled` itself, and has not tried to go on, may end its run otherwise."""
-        error = asyncio.CancelledError() if self.root.cancelled() else self.root.exception()
+        if self.root.cancelled():
+            return False
+        error = self.root.exception()
         if error is not None:
             return all(isinstance(leaf, ContinueAsNew) for leaf in leaves(error))
         return self.root.is_persisting or not self.root.has_seen_cancel
@@ -259,7 +321,9 @@ class LenientRun(Run):
 
     def unknown_result(self, entry: JournalEntry, /) -> object:
         store = self.journal.store
-        return Unknown(self) if isinstance(store, DryStore) and entry.number > store.last_real else None
+        if isinstance(store, DryStore) and entry.number > store.last_real:
+            return Unknown(self)
+        return None
 
     async def _dry_run(self) -> "LenientRun":
         journal = self.journal
@@ -304,21 +368,29 @@ class LenientRun(Run):
         error = None
         try:
             await self._advance_dry()
-            error = self.root.exception() if self.root.done() and not self.root.cancelled() else None
+            if self.root.done() and not self.root.cancelled():
+                error = self.root.exception()
             # Code that checks types without asking the object raises TypeError for an unknown result.
-            is_complete = self._has_claimed_all and not (isinstance(error, TypeError) and replay.added)
+            may_have_used_unknown = isinstance(error, TypeError) and replay.added
+            is_complete = self._has_claimed_all and not may_have_used_unknown
         except RunStopped as stopped:
             if stopped.failure is not UNDECIDED:
-                return Finding(stopped.failure, True, replay.added)
+                return Finding(stopped.failure, is_complete=True, added=replay.added)
             is_complete = False
         finally:
             await self.close()
+
         verdict = replay.verdict(is_complete=is_complete)
-        if verdict is None and is_complete and isinstance(error, Exception) and not replay.is_exhausted:
-            problem = f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}"
-            verdict = Failure(problem, is_final=True)
+        if verdict is None and is_complete:
+            verdict = self._verdict_on_error(error)
         unused = [record for record in replay.effects.values() if not record.is_inserted]
         return Finding(verdict, is_complete, replay.added, unused)
+
+    def _verdict_on_error(self, error: BaseException | None) -> Failure | None:
+        if not isinstance(error, Exception) or self.replay.is_exhausted:
+            return None
+        problem = f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}"
+        return Failure(problem, is_final=True)
 
     async def _advance_dry(self) -> None:
         actions = self._actions
@@ -327,16 +399,25 @@ class LenientRun(Run):
             await self._deliver_all()
             if self.replay.is_exhausted or self.is_finished:
                 return
-            rounds[len(self.replay.unclaimed)] += 1
-            if self._is_probe and rounds[len(self.replay.unclaimed)] > PROBE_ROUNDS:
+
+            unclaimed = len(self.replay.unclaimed)
+            rounds[unclaimed] += 1
+            if self._is_probe and rounds[unclaimed] > PROBE_ROUNDS:
                 raise RunStopped(UNDECIDED)
+
             self._start_actions()
             if actions.steps or actions.writes:
                 await self._changed.wait()
             elif actions.due_ms:
                 actions.advance_to(actions.due_ms)
-            elif not (self.loop.is_busy or self.loop.branches.outside):
+            elif not self._may_wake_itself:
                 self._suspension()  # raises if nothing can wake the run
                 return
             elif self.loop.is_busy or not await self._is_changed_within(POLL_SECONDS):
                 raise RunStopped(UNDECIDED)
+
+
+def _is_added(operation: LenientOperation) -> bool:
+    if operation.is_inserted:
+        return True
+    return not operation.record and operation.kind != "result"  # waiting for a child's result leaves no record

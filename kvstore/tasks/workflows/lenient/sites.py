@@ -24,8 +24,10 @@ class Site(NamedTuple):
     def code_digest(self) -> int:
         """A digest of the loaded code of `line`. It is never 0."""
         shown = self.line
-        calls = (call for call in self.calls if shown == f"{call.code.co_filename}:{call.number}")
-        return 1 + next(map(line_digest, calls), 0) % 2**32
+        for call in self.calls:
+            if shown == f"{call.code.co_filename}:{call.number}":
+                return 1 + line_digest(call) % 2**32
+        return 1
 
     @property
     def text_digest(self) -> bytes:
@@ -37,15 +39,7 @@ class Site(NamedTuple):
     @property
     def is_cleanup(self) -> bool:
         """Whether this runs at the end of a `with` block, or in an `except` or `finally` block."""
-        return self.is_exiting or any(call.handler for call in self.calls)
-
-    @property
-    def precedes_work(self) -> bool:
-        """Whether an operation follows before the end of the enclosing `except` or `finally` block."""
-        for call in self.calls:
-            if call.precedes_work or call.handler:
-                return call.precedes_work
-        return False
+        return self.is_exiting or any(call.is_in_handler for call in self.calls)
 
 
 def site_of(frames: list[FrameType], outer: Site) -> Site:
@@ -55,5 +49,8 @@ def site_of(frames: list[FrameType], outer: Site) -> Site:
     for frame in user_frames(frames):
         path = hash((path, id(frame.f_code), frame.f_lasti))
         calls.append(Line(frame.f_code, frame.f_lineno))
+    if not calls:
+        return outer
+
     is_exiting = outer.is_exiting or any(frame.f_code.co_name in ("__aexit__", "__exit__") for frame in frames)
-    return Site(path, (*calls, *outer.calls), is_exiting) if calls else outer
+    return Site(path, (*calls, *outer.calls), is_exiting)

@@ -4,14 +4,15 @@ from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.insertions import Probe
-from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, line_of, operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, line_of, operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
+from kvstore.tasks.workflows.replay import identity_of
 
 
 def adopt_changed_sleep(replay: LenientReplay, deliveries: LenientDeliveries, probe: Probe) -> bool:
     """Give a sleep that the run has passed the record of the sleep which the code has lost in its place.
 
-    The run has passed it if a recorded call follows, or if its branch had no calls left. Any other sleep may be a
-    later one, which must last in full.
+    Any other sleep may be a later one, which must last in full. Returns whether a record was adopted.
     """
     for want in deliveries.unmatched():
         sleep = operation_of(want)
@@ -19,30 +20,52 @@ def adopt_changed_sleep(replay: LenientReplay, deliveries: LenientDeliveries, pr
             continue
         is_alone = all(other.operation.branch is sleep.branch for other in deliveries.wants)
         for record in _lost_sleeps(sleep, replay, probe):
-            end = replay.recorded_end(record.key)
-            if end is None:
-                continue
-            later = [entry for entry in replay.unclaimed.values() if entry.number > record.number]
-            own = [entry for entry in later if entry.branch == sleep.branch.id]
-            is_followed = any(entry.key not in probe.missed for entry in (later if is_alone else own))
-            has_lost_work = any(probe.is_removed(entry) and entry.kind != Kind.SLEEP for entry in later)
-            was_last = sleep.branch.depth > 0 and replay.had_passed(end) and not (own or has_lost_work)
-            if is_followed or was_last:
+            if _has_passed(sleep, record, replay, probe, is_alone=is_alone):
                 deliveries.adopt(want, record.key)
                 return True
     return False
+
+
+def _has_passed(
+    sleep: LenientOperation, record: JournalEntry, replay: LenientReplay, probe: Probe, *, is_alone: bool
+) -> bool:
+    """Whether the recorded sleep is over, and either a recorded call follows or its branch had no calls left.
+
+    is_alone: no other branch is waiting, so the sleep leads to the calls of all branches.
+    """
+    end = replay.recorded_end(record.key)
+    if end is None:
+        return False
+
+    later = [entry for entry in replay.unclaimed.values() if entry.number > record.number]
+    later_in_branch = [entry for entry in later if entry.branch == sleep.branch.id]
+    following = later if is_alone else later_in_branch
+    if any(entry.key not in probe.missed for entry in following):
+        return True
+
+    has_lost_work = any(probe.is_removed(entry) for entry in later if entry.kind != Kind.SLEEP)
+    if later_in_branch or has_lost_work:
+        return False
+    return sleep.branch.depth > 0 and replay.had_passed(end)
 
 
 def _lost_sleeps(sleep: LenientOperation, replay: LenientReplay, probe: Probe) -> list[JournalEntry]:
     """Return the lost sleeps with which the branch's records go on, up to the next round of a loop."""
     lost: dict[tuple[str, object], JournalEntry] = {}
     for record in replay.unclaimed.values():
-        if record.number <= replay.passed or (record.call and record.branch != sleep.branch.id):
+        is_of_other_branch = record.call and record.branch != sleep.branch.id
+        if record.number <= replay.passed or is_of_other_branch:
             continue
-        if record.kind != Kind.SLEEP or record.name != sleep.name or bool(record.data) != bool(sleep.line):
+        if not _is_same_kind(sleep, record):
             break
-        origin = record.key.rpartition(".")[0], line_of(record)
+        origin = (identity_of(record), line_of(record))
         if record.key not in probe.missed or origin in lost:
             break
         lost[origin] = record
     return list(lost.values())
+
+
+def _is_same_kind(sleep: LenientOperation, record: JournalEntry) -> bool:
+    if record.kind != Kind.SLEEP or record.name != sleep.name:
+        return False
+    return bool(record.data) == bool(sleep.line)  # only an `asyncio.sleep` has these

@@ -8,7 +8,8 @@ from typing import Final, final
 
 from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.journal import NOTE, Journal, Kind
-from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, Stamp, operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, Stamp, operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 UNRECORDED_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
 SIGNALLED_MAX: Final = 16  # further waits go into the next stamp
@@ -21,9 +22,10 @@ class Stamps:
         self._replay = replay
         self._deliveries = deliveries
         self._last_unstamped = 0  # version 0.3 and strict code write such entries
-        self._is_suspension_exact = False
+        self._is_suspension_exact = False  # the newest record has a stamp without a place
 
     def read(self) -> None:
+        """Pass what the stamps of earlier attempts tell on to the replay."""
         for entry in self._journal.unseen_records:
             if entry.kind == Kind.CANCELLING or entry.key == NOTE:
                 continue
@@ -40,13 +42,14 @@ class Stamps:
         """is_late: the operation ends although it was cancelled, and must not look like the winner of its race."""
         replay = self._replay
         if replay.is_placed(operation):
-            return Stamp(operation.place, operation.line)
+            return Stamp(place=operation.place, line=operation.line)
         if is_late or len(replay.unrecorded) > UNRECORDED_MAX:
-            return Stamp(0, operation.line)
+            return Stamp(line=operation.line)
+
         others = [call.short_call for call in replay.unrecorded if call is not operation]
         signalled = replay.newly_signalled[:SIGNALLED_MAX]
         del replay.newly_signalled[:SIGNALLED_MAX]
-        return Stamp(0, operation.line, replay.blocked_at + 1, others, signalled)
+        return Stamp(line=operation.line, settled_until=replay.blocked_at + 1, unrecorded=others, signalled=signalled)
 
     def is_new(self, operation: LenientOperation) -> bool:
         """Whether earlier attempts have certainly passed the current point without this unrecorded operation."""
@@ -58,13 +61,19 @@ class Stamps:
         return point < self._replay.stamp.settled_until or self._was_suspended_without(operation)
 
     def _was_suspended_without(self, operation: LenientOperation) -> bool:
-        suspended = self._journal.suspended_at
-        cancelled = min(self._journal.cancel_requests, default=inf)
-        if not (self._is_suspension_exact and self._journal.rewound < suspended < cancelled):
+        """Whether the run's last suspension would have waited for the operation, had it been called."""
+        if not self._is_suspension_exact:
             return False
-        if operation.called_after == suspended:
-            return operation.kind in ("step", "patch") and self._deliveries.was_waiting_at(suspended)
-        return operation.called_after < suspended and operation.kind == "step"  # others may lose a race unrecorded
+        suspended_at = self._journal.suspended_at
+        cancelled_at = min(self._journal.cancel_requests, default=inf)
+        if not self._journal.rewound < suspended_at < cancelled_at:
+            return False
+
+        if operation.called_after < suspended_at:
+            return operation.kind == "step"  # other operations may lose a race without leaving a record
+        if operation.called_after == suspended_at:
+            return operation.kind in ("step", "patch") and self._deliveries.was_waiting_at(suspended_at)
+        return False
 
     def seen_at_hand_over(self) -> int:
         """Return a `Suspension.seen` from which `is_new` does not conclude that the waiting steps are new."""

@@ -1,8 +1,8 @@
 """A run of a strict workflow.
 
 When the turn of the CANCEL entry comes, the function's task is cancelled, and asyncio does the rest. Before each
-delivery, the replay is compared with the journal. Actions start only when nothing is left to deliver, so a replay that
-differs has no effect.
+delivery, the replay is compared with the journal (differences.py). Actions start only when nothing is left to deliver,
+so a replay that differs has no effect.
 """
 
 from contextvars import copy_context
@@ -11,14 +11,15 @@ from math import inf
 from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.branches import is_handling
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.journal import NOTE, STRICT_STAMP, Kind
-from kvstore.tasks.workflows.replay import Operation, describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import SPIN_SECONDS, Run, Starter, Verdict
-from kvstore.tasks.workflows.strict.replay import Stamp, StrictDeliveries, StrictReplay
+from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
+from kvstore.tasks.workflows.strict.differences import Differences
+from kvstore.tasks.workflows.strict.replay import Stamp, StrictReplay
 
 STRAGGLER_SECONDS: Final = 10.0  # how long a replay waits for a branch that polls, or that awaits a foreign thread
 
@@ -31,6 +32,7 @@ class StrictRun(Run):
     def _set_up(self) -> None:
         self.replay = StrictReplay(self.journal)
         self.deliveries = StrictDeliveries(self.journal, self.replay)
+        self._differences = Differences(self.journal, self.replay, self.deliveries, self.loop.branches)
         self._stamp = Stamp()  # of the last moment at which nothing was left to deliver
         self._starting_children: list[Want] = []
         self._is_cancelling_children = False
@@ -39,6 +41,10 @@ class StrictRun(Run):
     def _expect_more(self) -> None:
         self._stamp = Stamp()  # another worker's copy of the run may be beyond it
         super()._expect_more()
+
+    def release(self) -> None:
+        super().release()
+        del self._differences
 
     @classmethod
     async def check(cls, start: Starter) -> Verdict:
@@ -70,29 +76,34 @@ class StrictRun(Run):
         """This never blocks, so that adding or removing the call cannot change the order of the branches."""
         operation = self.operation("patch", name, name)
         if operation.record:
-            return self.journal.undelivered[operation.key].popleft().data != b"false" or retired
+            record = self.journal.undelivered[operation.key].popleft()
+            return record.data != b"false" or retired
         if self.replay.is_in_past:
             return retired
+
         operation.is_handling = is_handling()
         answer = b'"retired"' if retired else b"true"  # during a deploy, other workers still ask
         self.loop.on_host(partial(self._write_patch, self.entry(operation, Kind.PATCH, data=answer)))
         return True
 
     async def _write_patch(self, entry: JournalEntry) -> None:
+        if self.is_closed or self.journal.store.is_dry:
+            return
         try:
-            if not (self.is_closed or self.journal.store.is_dry):
-                await self.journal.write(entry)
+            await self.journal.write(entry)
         except Exception as error:
             self.stop(error)
 
     async def _deliver_next(self) -> bool:
         number = self._next_number()
-        if self._difference(number) is not None:
+        if self._differences.before(number) is not None:
             number = await self._await_stragglers()
-        if self.replay.is_in_unverified_past:
-            self._is_serial &= self._waits_for_one_record()
+        if self.replay.is_in_unverified_past and not self._waits_for_one_record():
+            self._is_serial = False
+
         if number == inf:
-            self._stamp = Stamp(self.journal.seen, self.deliveries.fingerprint if self.is_repeatable else 0)
+            fingerprint = self.deliveries.fingerprint if self.is_repeatable else 0
+            self._stamp = Stamp(self.journal.seen, fingerprint)
             return False
         if number == self._pending_cancel:
             self._cancel()
@@ -102,43 +113,21 @@ class StrictRun(Run):
 
     def _next_number(self) -> float:
         # A signal must not go to a branch that the function has left behind.
-        return min(self.deliveries.oldest(0 if self.root.done() else inf), self._pending_cancel)
+        closed_from = 0 if self.root.done() else inf
+        return min(self.deliveries.oldest(closed_from), self._pending_cancel)
 
     async def _await_stragglers(self) -> float:
         """Return the next entry once the replay agrees with the journal. Raises `RunStopped` if it will not."""
         deadline = self.loop.host.time() + STRAGGLER_SECONDS
-        while (failure := self._difference(number := self._next_number())) is not None:
-            if not (self.loop.is_busy or self.loop.branches.outside) or self.loop.host.time() > deadline:
+        while True:
+            number = self._next_number()
+            failure = self._differences.before(number)
+            if failure is None:
+                return number
+            if not self._may_wake_itself or self.loop.host.time() > deadline:
                 raise RunStopped(failure)
             await self._is_changed_within(SPIN_SECONDS)
             await self._run_branches()
-        return number
-
-    def _difference(self, number: float) -> Failure | None:
-        """Return how the replay differs from the earlier attempts, before the delivery of this entry."""
-        if (record := self.replay.missed_record(number)) is not None:
-            if record.kind == Kind.PATCH:
-                return unknown_patch(record)
-            return self._astray(f"entry {record.number} of the journal is {describe(record)}", record)
-        if (stamp := self.replay.pass_stamps(number, self.deliveries.fingerprint)) is not None:
-            return self._astray(f"the run had made other calls before entry {stamp.seen + 1} of the journal")
-        if (entry := self.deliveries.missed_interruption(number)) is not None:
-            return self._astray(f"the run had interrupted {describe(entry)} at entry {number} of the journal")
-        if number == inf and self.replay.is_switching and self._has_call_before_suspension():
-            return self._astray(f"the run had waited without it after entry {self.journal.suspended_at} of the journal")
-        return None
-
-    def _unrecorded_calls(self) -> list[Operation]:
-        waiting = [want.operation for want in reversed(self.deliveries.wants)]
-        return [operation for operation in waiting if operation.key not in self.journal.first]
-
-    def _has_call_before_suspension(self) -> bool:
-        """Lenient code leaves no fingerprints, but suspends a run only when each waiting call has a record."""
-        suspended = self.journal.suspended_at
-        if suspended <= self.journal.rewound:
-            return False
-        earliest = min([call.called_after for call in self._unrecorded_calls()], default=inf)
-        return earliest < suspended or (earliest == suspended and self.deliveries.was_waiting_at(suspended))
 
     def _waits_for_one_record(self) -> bool:
         if len(self.deliveries.wants) != 1 or self.root.done():
@@ -153,38 +142,28 @@ class StrictRun(Run):
         past_until = max(self.replay.unverified_until, self.journal.suspended_at)
         return self._is_serial and all(entry.number > past_until for entry in events)
 
-    def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
-        unrecorded = self._unrecorded_calls()
-        if not unrecorded:
-            return went_astray("", f"{self._activity()}, but {past}")
-        operation = unrecorded[0]
-        if record is not None:
-            operation = min(unrecorded, key=lambda call: (call.name != record.name, call.branch.id != record.branch))
-            if operation.name == record.name:
-                is_moved = record.key.startswith(operation.identity) and operation.branch.id != record.branch
-                past += " in another task" if is_moved else " with other arguments"
-        call = f"the {operation.kind} {operation.name}".rstrip()
-        return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {past}")
-
-    def _activity(self) -> str:
-        if not self.root.done():
-            return f"it waits at {self.root.blocked_line()}"
-        error = None if self.root.cancelled() else self.root.exception()
-        return f"it raises {error!r:.200}" if isinstance(error, Exception) else "the function ends"
-
     async def advance(self) -> Suspension | None:
         """Before a suspension, stamp the progress that has led to no entry, such as the end of one of two branches."""
-        while (suspension := await super().advance()) is not None and self._has_unstamped_progress():
+        while True:
+            suspension = await super().advance()
+            if suspension is None:
+                return None
+            if not self._has_unstamped_progress():
+                break
             numbers = [STRICT_STAMP, *self._stamp]
             await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
-        if suspension is not None and self._is_handing_over and self.replay.is_switching:
+
+        if self._is_handing_over and self.replay.is_switching:
             suspension.seen = self.journal.suspended_at  # the steps that it leaves have no record
         return suspension
 
     def _has_unstamped_progress(self) -> bool:
         event = self.deliveries.last_event
-        if not (event and self._stamp.fingerprint) or self._is_handing_over:
+        if not event or not self._stamp.fingerprint:
             return False
+        if self._is_handing_over:
+            return False
+
         for entry in reversed(self.journal.entries):
             if entry.number <= event:
                 break
@@ -198,7 +177,11 @@ class StrictRun(Run):
     def _pending_cancel(self) -> float:
         """The number of the CANCEL entry that has yet to be delivered, or infinity."""
         requests = self.journal.cancel_requests
-        return requests[0] if requests and not (self.is_cancelled or self.root.done()) else inf
+        if not requests:
+            return inf
+        if self.is_cancelled or self.root.done():
+            return inf
+        return requests[0]
 
     def _cancel(self) -> None:
         self.is_cancelled = True
@@ -219,14 +202,17 @@ class StrictRun(Run):
 
     def _start_actions(self) -> None:
         self._starting_children = [want for want in self._starting_children if want.task in self._actions.steps]
-        if self._must_cancel_children and not (self._starting_children or self._is_cancelling_children):
+        may_cancel_children = not self._starting_children and not self._is_cancelling_children
+        if self._must_cancel_children and may_cancel_children:
             self._is_cancelling_children = True
             self._actions.start(self.cancel_children, self._actions.writes, copy_context())
         self._actions.start_ready(self._may_start)
 
     def _may_start(self, want: Want) -> bool:
+        if not super()._may_start(want):
+            return False
         # A child that the compensation starts must not be among those that are cancelled.
-        if not super()._may_start(want) or (want.is_effect and self._must_cancel_children):
+        if want.is_effect and self._must_cancel_children:
             return False
         if want.operation.kind == "child":
             self._starting_children.append(want)

@@ -5,7 +5,6 @@ from contextvars import ContextVar
 from itertools import count as numbers
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvstore.tasks import App, TaskFailed, Worker, current
 from kvstore.tasks import workflows as wf
@@ -73,26 +72,6 @@ async def test_replay_that_goes_astray_stops_before_any_step_and_resumes_with_fi
         await handle.retry()
         await handle.result(SECONDS)
     assert await counts(app) == {"charge": 1, "note": 1}
-
-
-@pytest.mark.parametrize("sleep", [wf.sleep, asyncio.sleep])
-async def test_run_that_sleeps_anew_says_so(member, app, sleep, caplog):
-    async def before():
-        await sleep(1000)
-
-    async def after():
-        await sleep(2000)
-
-    old, order = release(member, before)
-    async with old, working(old):
-        await suspended(handle := await app.submit(order))
-        await handle.signal("wake")
-        await suspended(handle)
-    with capture_logs() as lines:
-        async with release(member, after)[0] as new, working(new):
-            await handle.signal("wake")
-            await until(lambda: any("waits anew" in line["event"] for line in lines))
-    assert "waits anew" not in caplog.text
 
 
 @pytest.mark.parametrize("strict", [True, False])

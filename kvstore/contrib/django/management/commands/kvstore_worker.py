@@ -140,6 +140,7 @@ def _queues(backend: KvstoreBackend, text: str) -> list[str]:
     queues = [name.strip() for name in text.split(",") if name.strip()] or sorted(backend.queues)
     if not queues:
         raise CommandError(f"the backend {backend.alias!r} has no QUEUES, so name them with --queues")
-    if backend.queues and (unknown := set(queues) - backend.queues):
+    unknown = set(queues).difference(backend.queues)
+    if backend.queues and unknown:
         raise CommandError(f"the queue {min(unknown)!r} is not in the QUEUES of the backend {backend.alias!r}")
     return queues

@@ -1,0 +1,93 @@
+"""The rules by which a `Change` merges several writes of one key, which a transaction may write only once."""
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+from kvstore.client import txn as ops
+from kvstore.client.durations import InvalidOption
+from kvstore.common.transactions import AnyPut, AnyTxn, all_ops
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, SignalRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+
+Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
+
+
+def uses_key(operation: Any, key: bytes) -> bool:
+    """Return whether an operation, or one that is nested in it, may read or write the key."""
+    if isinstance(operation, AnyTxn):
+        return any(uses_key(_request_of(op), key) for op in all_ops(operation))
+    if isinstance(operation, SignalRequest):
+        return False
+    if key == operation.key:
+        return True
+    if key < operation.key:
+        return False
+    end: bytes = getattr(operation, "range_end", b"")
+    return key < end or end == b"\0"
+
+
+def _request_of(op: Any) -> object:
+    return getattr(op, op.WhichOneof("request") or "")
+
+
+def may_write(nested: AnyTxn, key: bytes) -> bool:
+    """Return whether any branch of a nested transaction changes the key's value."""
+    for op in all_ops(nested):
+        if op.request_put.key == key or uses_key(op.request_delete_range, key):
+            return True
+        if isinstance(op, KeysOp) and op.request_increment.key == key:
+            return True
+    return False
+
+
+def must_follow(write: Write, between: Sequence[ops.AnyRequest]) -> bool:
+    """Return whether a repeated write goes to the end, because only range deletes have used its key meanwhile."""
+    if not between or isinstance(write, IncrementRequest):
+        return False
+    return all(isinstance(operation, DeleteRangeRequest) for operation in between)
+
+
+def check_replaceable(earlier: Write, later: Write) -> None:
+    """Raise InvalidOption if the earlier write requires something of the stored key that the later one does not."""
+    loses_condition = False
+    if isinstance(earlier, IncrementRequest):  # an increment, even without bounds, requires a numeric value
+        loses_condition = not isinstance(later, IncrementRequest)
+    elif isinstance(earlier, AnyPut):  # these options require that the key exists
+        loses_condition = earlier.ignore_value or earlier.ignore_lease
+    if loses_condition:
+        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
+
+
+def check_movable(earlier: Write, between: Sequence[ops.AnyRequest], later: Write) -> None:
+    """Raise InvalidOption unless the later write may move before the operations on its key between the two writes.
+
+    That is safe only if they are all `expire` operations, and both writes are deletes or neither is.
+    """
+    if not between:
+        return
+    keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
+    are_all_expires = all(isinstance(operation, ExpireRequest) for operation in between)
+    if not (keeps_existence and are_all_expires):
+        raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
+
+
+def check_outside(delete: DeleteRangeRequest, write: Write) -> None:
+    """Refuse a write inside a deleted range. As in etcd, a range with an open end is exempt."""
+    if isinstance(write, AnyPut | IncrementRequest) and delete.key <= write.key < delete.range_end:
+        raise InvalidOption(f"a transaction cannot write {write.key!r:.200} and delete a range that contains it")
+
+
+def sum_increments(first: IncrementRequest, second: IncrementRequest) -> IncrementRequest:
+    """Merge two increments. The bounds are narrowed, so that they also hold for the value between the increments."""
+    minimum = None
+    maximum = None
+    if second.HasField("minimum"):
+        minimum = max(first.minimum + second.by, second.minimum)
+    if second.HasField("maximum"):
+        maximum = min(first.maximum + second.by, second.maximum)
+    if minimum is not None and maximum is not None and minimum > maximum:
+        raise InvalidOption(f"no value of {first.key!r:.200} would stay within the bounds of all its increments")
+
+    merged = ops.increment(first.key, first.by + second.by, minimum=minimum, maximum=maximum)
+    merged.ttl_ms = first.ttl_ms
+    return merged

@@ -1,0 +1,95 @@
+"""Finds out whether a strict replay differs from the earlier attempts, and describes how."""
+
+from dataclasses import dataclass
+from math import inf
+
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.branches import Branches
+from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.replay import Operation, describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
+from kvstore.tasks.workflows.strict.replay import StrictReplay
+
+
+@dataclass(slots=True)
+class Differences:
+    journal: Journal
+    replay: StrictReplay
+    deliveries: StrictDeliveries
+    branches: Branches
+
+    def before(self, number: float) -> Failure | None:
+        """Return how the replay differs before the delivery of this entry, or None. Infinity is the journal's end."""
+        record = self.replay.missed_record(number)
+        if record is not None:
+            if record.kind == Kind.PATCH:
+                return unknown_patch(record)
+            return self._astray(f"entry {record.number} of the journal is {describe(record)}", record)
+
+        stamp = self.replay.pass_stamps(number, self.deliveries.fingerprint)
+        if stamp is not None:
+            return self._astray(f"the run had made other calls before entry {stamp.seen + 1} of the journal")
+
+        interruption = self.deliveries.missed_interruption(number)
+        if interruption is not None:
+            return self._astray(f"the run had interrupted {describe(interruption)} at entry {number} of the journal")
+
+        if number == inf and self._has_call_before_suspension():
+            return self._astray(f"the run had waited without it after entry {self.journal.suspended_at} of the journal")
+        return None
+
+    def _unrecorded_calls(self) -> list[Operation]:
+        """Return the waiting operations that have no record, the latest first."""
+        waiting = [want.operation for want in reversed(self.deliveries.wants)]
+        return [operation for operation in waiting if operation.key not in self.journal.first]
+
+    def _has_call_before_suspension(self) -> bool:
+        """Whether a call without a record precedes a suspension by lenient code.
+
+        That code leaves no fingerprints, but suspends a run only when each waiting call has a record.
+        """
+        suspended_at = self.journal.suspended_at
+        if not self.replay.is_switching or suspended_at <= self.journal.rewound:
+            return False
+
+        earliest = min([call.called_after for call in self._unrecorded_calls()], default=inf)
+        if earliest == suspended_at:
+            return self.deliveries.was_waiting_at(suspended_at)
+        return earliest < suspended_at
+
+    def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
+        """Return a failure that contrasts what the function does now with `past`."""
+        unrecorded = self._unrecorded_calls()
+        if not unrecorded:
+            return went_astray("", f"{self._activity()}, but {past}")
+
+        operation = unrecorded[0]
+        if record is not None:
+            operation = _most_similar(unrecorded, record)
+            past += _mismatch(operation, record)
+        call = f"the {operation.kind} {operation.name}".rstrip()
+        return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {past}")
+
+    def _activity(self) -> str:
+        root = self.branches.root
+        assert root is not None
+        if not root.done():
+            return f"it waits at {root.blocked_line()}"
+        if not root.cancelled() and isinstance(root.exception(), Exception):
+            return f"it raises {root.exception()!r:.200}"
+        return "the function ends"
+
+
+def _most_similar(calls: list[Operation], record: JournalEntry) -> Operation:
+    """Prefer a call with the record's name, and then one in the record's branch."""
+    return min(calls, key=lambda call: (call.name != record.name, call.branch.id != record.branch))
+
+
+def _mismatch(operation: Operation, record: JournalEntry) -> str:
+    """Say why a record does not belong to an operation, unless their names show that."""
+    if operation.name != record.name:
+        return ""
+    if record.key.startswith(operation.identity) and operation.branch.id != record.branch:
+        return " in another task"
+    return " with other arguments"
