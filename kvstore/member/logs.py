@@ -78,7 +78,7 @@ def _set_levels(level: int) -> None:
     for ours in ("kvstore", "raft"):
         logging.getLogger(ours).setLevel(level)
     logging.getLogger("kvstore.audit").setLevel(logging.INFO)  # no level turns the audit log off
-    for noisy in ("asyncio", "grpc", "grpc._cython.cygrpc", "raft.transport"):
+    for noisy in ("asyncio", "grpc", "grpc._cython.cygrpc"):
         logging.getLogger(noisy).setLevel(max(level, logging.WARNING))
 
 

@@ -53,6 +53,7 @@ HELLO_SECONDS: Final = 2.0  # the timeout from the connection attempt to the Hel
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 1.0  # bounds the time to reconnect after a partition
 BACKOFF_GRAIN: Final = 1024  # the number of distinct values of the backoff's jitter
+OUTAGE_SECONDS: Final = 60.0  # a peer that is away for less is starting or restarting, which needs no warning
 SCHEMES: Final = ("http", "https")
 UNIX: Final = "unix://"  # the rest of such a URL is the path of a Unix socket
 
@@ -348,6 +349,8 @@ class _Link:
         self._wakeup = asyncio.Event()  # something is queued, or the stream has ended
         self._retry = asyncio.Event()  # set to skip the backoff and reconnect now
         self._trouble = ""  # the last failure that was logged, so that it is not logged again
+        self._trouble_since = 0  # when the attempts began to fail
+        self._trouble_level = logging.INFO
         self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
         self._closed = False
         self._lost = False  # the stream has closed, and we have not yet checked whether the peer has exited
@@ -516,11 +519,18 @@ class _Link:
             self._queue_bytes = 0
 
     def _report(self, url: str, trouble: str, refused: bool) -> None:
-        """Log a failure, unless it is the same as the previous one."""
-        if trouble == self._trouble:
-            return
-        self._trouble = trouble
+        """Log a failure, unless it is the same as the previous one. Only a refusal or an outage is a warning."""
         own = self._transport.identity.node_id
-        logger.warning("%x has no stream to %x at %s: %s", own, self._node_id, url, trouble)
+        now = self._transport.runtime.clock()
+        if not self._trouble:
+            self._trouble_since = now
+        is_outage = now - self._trouble_since >= OUTAGE_SECONDS * 1e9
+        level = logging.WARNING if refused or is_outage else logging.INFO
+        if trouble == self._trouble and level == self._trouble_level:
+            return
+
+        self._trouble = trouble
+        self._trouble_level = level
+        logger.log(level, "%x has no stream to %x at %s: %s", own, self._node_id, url, trouble)
         if refused:
             self._transport.on_refused(PeerRefused(f"{self._node_id:x} at {url} refused this node: {trouble}"))

@@ -370,7 +370,7 @@ def test_grpc_https_listen_url_without_tls_support_is_a_config_error(urls: list[
 
 
 async def test_grpc_tls_peers_connect_and_a_plaintext_peer_does_not(
-    certificates: Certificates, caplog: pytest.LogCaptureFixture
+    certificates: Certificates, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, cert, ca = (path.read_bytes() for path in (certificates.server.key, certificates.server.cert, certificates.ca))
 
@@ -397,6 +397,7 @@ async def test_grpc_tls_peers_connect_and_a_plaintext_peer_does_not(
         for node in (1, 2)
     )
     plain = GrpcTransport(identity(3), ["http://127.0.0.1:0"])
+    monkeypatch.setattr("raft.transport.grpc.OUTAGE_SECONDS", 0.01)  # so that a repeated failure is a warning
     try:
         await one.start(received.extend)
         for other in (two, plain):

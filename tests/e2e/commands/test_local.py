@@ -39,6 +39,11 @@ def test_tour_runs_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
         assert text in result.stdout
     assert re.search(r"\d{4}-\d\d-\d\dT.*PUT\s+greeting\s+hello", result.stdout)
     assert result.stderr == ""
+    for name in ("m1", "m2", "m3"):
+        lines = (tmp_path / f"{name}.log").read_text().splitlines()
+        connections = [line for line in lines if "raft.transport" in line]
+        assert connections
+        assert not [line for line in connections if '"level": "info"' not in line]
 
 
 def test_member_that_dies_is_reported_and_not_restarted_and_its_data_is_kept(tmp_path: Path) -> None:
