@@ -98,8 +98,8 @@ class Node(Copyable):
         self._loaded = loaded
 
         self._raw: RawNode | None = None
-        self._ticker = Ticker(config, self._runtime, transport, self.wake)
         self._monitor = FitnessMonitor(config, self._runtime, transport, self._request_transfer)
+        self._ticker = Ticker(config, self._runtime, transport, self.wake, self._monitor.may_be_only_busy)
         # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
         self.on_fitness: list[Callable[[Fitness], None]] = self._monitor.listeners
         self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies)

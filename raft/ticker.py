@@ -32,14 +32,21 @@ STAND_IN_ITERATIONS: Final = 7
 
 @final
 class Ticker:
-    def __init__(self, config: NodeConfig, runtime: Runtime, transport: Transport, wake: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        runtime: Runtime,
+        transport: Transport,
+        wake: Callable[[], None],
+        may_stand_in: Callable[[RawNode], bool],
+    ) -> None:
         """`wake` is called when a tick is due."""
         self.count = 0  # ticks so far
         self.interval_ns = int(config.tick_seconds * 1_000_000_000)
         self.due_ns = 0  # the time of the next tick
         self.late_heartbeats = 0  # heartbeats that this node sent as leader after more than two intervals
         self._defers_until = 0
-        self._stand_in_iterations = STAND_IN_ITERATIONS if config.check_fitness else 0
+        self._may_stand_in = may_stand_in
         self._stall_ticks = config.core.election_ticks * (2 if config.check_fitness else 1)
         self._late_iterations = 0  # how often the timer has found the next tick to be due
         self._stood_in_at_ns: int | None = None  # since the last tick
@@ -122,9 +129,10 @@ class Ticker:
 
     def _stand_in(self, raw: RawNode) -> None:
         self._late_iterations += 1
-        if self._late_iterations > self._stand_in_iterations:
+        if self._late_iterations > STAND_IN_ITERATIONS:
             return
-        if self._core.heartbeat_ticks < self._silent_ticks() < self._stall_ticks:
+        is_late = self._core.heartbeat_ticks < self._silent_ticks() < self._stall_ticks
+        if is_late and self._may_stand_in(raw):
             self._stood_in_at_ns = self._runtime.clock()
             self._transport.send(self._signs_of_life(raw))
 

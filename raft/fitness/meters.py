@@ -19,12 +19,12 @@ MILLISECOND: Final = 1_000_000
 class Stopwatch:
     """Times one kind of operation. `start` and `stop` may run in a thread, one operation at a time."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, memory_ms: int) -> None:
         self.last_ns = 0  # the duration of the last operation
         self._clock = clock
         self._started_at: int | None = None
-        self._stopped_at = 0
-        self._recent = deque([0] * RECENT, maxlen=RECENT)
+        self._memory_ns = memory_ms * MILLISECOND
+        self._recent = deque([(0, 0)] * RECENT, maxlen=RECENT)  # when each operation stopped, and its duration
         self._longest_ns = 0  # since the last `take_longest_ms`
 
     def start(self) -> None:
@@ -32,9 +32,9 @@ class Stopwatch:
 
     def stop(self) -> None:
         assert self._started_at is not None
-        self._stopped_at = self._clock()
-        self.last_ns = self._stopped_at - self._started_at
-        self._recent.append(self.last_ns)
+        stopped_at = self._clock()
+        self.last_ns = stopped_at - self._started_at
+        self._recent.append((stopped_at, self.last_ns))
         self._longest_ns = max(self._longest_ns, self.last_ns)
         self._started_at = None
 
@@ -43,17 +43,20 @@ class Stopwatch:
         started_at = self._started_at
         return 0 if started_at is None else (self._clock() - started_at) // MILLISECOND
 
-    def repeated_ms(self, idle_ms_max: int) -> int:
-        """Return the time that REPEATS recent operations have taken, or 0 if nothing has finished for `idle_ms_max`."""
-        if self._clock() - self._stopped_at > idle_ms_max * MILLISECOND:
-            return 0
-        return sorted(self._recent.copy())[-REPEATS] // MILLISECOND
+    def repeated_ms(self) -> int:
+        """Return the time that REPEATS recent operations have taken."""
+        return sorted(self._recent_ns())[-REPEATS] // MILLISECOND
 
     def take_longest_ms(self) -> int:
         """Return the longest duration since the last call, including the recent operations and the one in progress."""
-        longest_ns = max(self._longest_ns, *self._recent.copy())
+        longest_ns = max(self._longest_ns, *self._recent_ns())
         self._longest_ns = 0
         return max(longest_ns // MILLISECOND, self.running_ms())
+
+    def _recent_ns(self) -> list[int]:
+        """Return the durations of the last RECENT operations, with 0 for those that have expired."""
+        oldest = self._clock() - self._memory_ns
+        return [duration if stopped_at >= oldest else 0 for stopped_at, duration in self._recent.copy()]
 
 
 @final

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from raft.config import NodeConfig
+from raft.core import quorum
 from raft.core.raw_node import RawNode
 from raft.fitness.meters import DelayMeter, SliceCounter, Stopwatch
 from raft.fitness.rule import POLLS_PER_PERIOD, STALLED_PERIODS, Condition, Fitness, FitnessRule, Observation
@@ -24,7 +25,7 @@ logger = logging.getLogger("raft.fitness")
 # iterations to get back to its heartbeats, so one hiccup, such as a period of CPU throttling, must not end the wait.
 SLOW_SAVE_MS: Final = 25
 BLOCKING_SECONDS: Final = 0.2
-IDLE_PERIODS: Final = 30  # measurements expire, or a member of an idle cluster would stay slow after its repair
+MEMORY_PERIODS: Final = 30  # measurements expire, or a member of an idle cluster would stay slow after its repair
 RETRY_POLLS: Final = 2 * POLLS_PER_PERIOD  # the least time between two handovers; a transfer gives up after a period
 # If slowness comes with the leadership, a handover does not help. So a slow leader's wait is multiplied by BACKOFF for
 # each of its recent handovers.
@@ -40,10 +41,10 @@ class FitnessMonitor:
         """`transfer` asks the driver to transfer the leadership to a voter."""
         self.fitness = Fitness()  # as of the last poll
         self.listeners: list[Callable[[Fitness], None]] = []
-        self.saves = Stopwatch(runtime.clock)
-        self.applies = Stopwatch(runtime.clock)
         self.slices = SliceCounter()
         self.rule = FitnessRule(round(1000 * config.core.election_ticks * config.tick_seconds))
+        self.saves = Stopwatch(runtime.clock, MEMORY_PERIODS * self.rule.period_ms)
+        self.applies = Stopwatch(runtime.clock, MEMORY_PERIODS * self.rule.period_ms)
         self.delays = DelayMeter(runtime.clock, runtime.cpu_clock, self.rule.poll_ms)
         self._core = config.core
         self._transport = transport
@@ -70,6 +71,13 @@ class FitnessMonitor:
     def expects_slow_save(self) -> bool:
         is_running = self._timer is not None
         return is_running and (self._has_slow_disk or self.saves.last_ns > BLOCKING_SECONDS * 1e9)
+
+    def may_be_only_busy(self, raw: RawNode) -> bool:
+        """Return whether load may be all that delays the driver: this node hears a quorum, and no save is overdue."""
+        if self._timer is None or self.saves.running_ms() >= self.rule.period_ms:
+            return False
+        heard = [member for member in raw.configuration.members() if self.rule.hears(member)]
+        return quorum.reached(raw.configuration, dict.fromkeys([self._core.node_id, *heard], 1)) == 1
 
     def receive(self, sender: NodeId, vitals: Vitals) -> None:
         self.delays.arrived(sender)
@@ -98,14 +106,13 @@ class FitnessMonitor:
     def _observe(self, raw: RawNode) -> Observation:
         # A learner never campaigns, so it remembers a leader that is long gone.
         hears_leader = raw.raft.election_elapsed < self._core.election_ticks
-        idle_ms_max = IDLE_PERIODS * self.rule.period_ms
         return Observation(
             configuration=raw.configuration,
             leader_id=raw.leader_id if hears_leader else NO_NODE,
             applied=raw.applied_index,
             apply_slices=self.slices.count,
-            save_ms=self.saves.repeated_ms(idle_ms_max),
-            apply_ms=self.applies.repeated_ms(idle_ms_max),
+            save_ms=self.saves.repeated_ms(),
+            apply_ms=self.applies.repeated_ms(),
             saving_ms=self.saves.running_ms(),
             applying_ms=self.applies.running_ms(),
             delay_ms=self._delay_ms,

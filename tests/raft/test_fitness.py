@@ -90,16 +90,18 @@ def test_member_among_older_releases_is_not_isolated() -> None:
 
 def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
     clock = HandClock()
-    stopwatch = Stopwatch(clock)
+    stopwatch = Stopwatch(clock, memory_ms=2000)
     shortest = []
     for _ in range(3):
         stopwatch.start()
         clock.now += 600 * MILLISECOND
         stopwatch.stop()
-        shortest.append(stopwatch.repeated_ms(1000))
+        shortest.append(stopwatch.repeated_ms())
     assert shortest == [0, 0, 600]
-    clock.now += 1001 * MILLISECOND
-    assert stopwatch.repeated_ms(1000) == 0
+    stopwatch.take_longest_ms()
+    clock.now += 2001 * MILLISECOND
+    assert stopwatch.repeated_ms() == 0
+    assert stopwatch.take_longest_ms() == 0
 
 
 async def test_slice_counter_counts_no_waits_and_passes_a_cancellation_on() -> None:

@@ -464,6 +464,7 @@ async def test_leader_stays_while_its_driver_needs_a_few_long_iterations(iterati
         disk.holding = True
         leader.propose(b"x")
         await until(lambda: bool(disk.held))
+        await until(lambda: leader._monitor.may_be_only_busy(leader._raw))
         cluster.sent(node_id).clear()
 
         for _ in range(iterations):
@@ -486,6 +487,7 @@ async def test_follower_whose_driver_is_late_responds_without_confirming_a_read(
         await cluster.tick(count=3)
         follower = cluster.followers()[0].node
         node_id = follower.status().node_id
+        await until(lambda: follower._monitor.may_be_only_busy(follower._raw))
         cluster.sent(node_id).clear()
 
         cluster.clocks[node_id].now += 4 * 20_000_000
@@ -494,6 +496,9 @@ async def test_follower_whose_driver_is_late_responds_without_confirming_a_read(
         (response,) = cluster.sent(node_id)
         assert isinstance(response, HeartbeatResponse)
         assert (response.to, response.term, response.read_round) == (leader.node_id, leader.term, 0)
+
+        cluster.network.isolate(node_id)
+        await until(lambda: not follower._monitor.may_be_only_busy(follower._raw))
 
 
 async def test_a_single_member_survives_any_stall() -> None:
