@@ -173,12 +173,12 @@ async def test_commits_that_keep_timing_out_are_logged(client: Client, kind: str
 async def test_warnings_of_the_blocking_client_name_the_line_of_each_call(member: RunningMember) -> None:
     def blocking() -> None:
         with SyncClient(member.url) as store:
-            store.put("a", keep_ttl=True)
-            store.put("b", keep_ttl=True)
+            store.tasks.set_schedule("a", Task(id="ignored", name="job"), every=3600)
+            store.tasks.set_schedule("b", Task(id="ignored", name="job"), every=3600)
 
     with warnings.catch_warnings(record=True, action="default", category=UserWarning) as caught:
         await asyncio.to_thread(blocking)
-    assert [one.filename for one in caught if one.category is UserWarning] == [__file__] * 2
+    assert [one.filename for one in caught if one.category is KvstoreWarning] == [__file__] * 2
 
 
 async def test_a_transaction_whose_failure_nobody_reads_warns(member: RunningMember, client: Client) -> None:
