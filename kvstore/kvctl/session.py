@@ -66,10 +66,10 @@ class Session:
             await self.client.close()
 
     def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
-        from kvstore.client import Client
+        from kvstore.client.client import ShortLivedClient
 
         settings = self.settings
-        return Client(
+        return ShortLivedClient(
             endpoints or settings.endpoints,
             timeout=settings.command_timeout,
             dial_timeout=settings.dial_timeout,

@@ -1,4 +1,4 @@
-"""The client loads only what a program uses, and its packages still look complete."""
+"""The client of kvctl loads only what it uses, and the packages still look complete."""
 
 import asyncio
 import importlib
@@ -17,7 +17,7 @@ import sys
 import kvstore.client
 
 async def main():
-    async with kvstore.client.Client(sys.argv[1], timeout=60, dial_timeout=60) as client:
+    async with kvstore.client.client.ShortLivedClient(sys.argv[1], timeout=60, dial_timeout=60) as client:
         await client.get("key")
 
 asyncio.run(main())
@@ -25,6 +25,30 @@ print(*sys.modules)
 assert kvstore.client.tasks.TaskCalls
 assert kvstore.client.topics.inbox.Inbox
 """
+WITHOUT_DESCRIPTORS = """
+import asyncio
+import resource
+import sys
+import kvstore.rpc.client.channel
+from kvstore.client import Client, errors
+
+async def main():
+    async with Client(sys.argv[1], dial_timeout=0.1) as client:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+        try:
+            await client.get("key")
+        except errors.Unavailable:
+            print("unavailable")
+
+asyncio.run(main())
+"""
+
+
+async def test_call_fails_with_a_client_error_when_no_module_can_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVSTORE_RPC", "native")
+    async with FakeMember() as member:
+        command = [sys.executable, "-c", WITHOUT_DESCRIPTORS, member.url]
+        assert await asyncio.to_thread(subprocess.check_output, command, text=True) == "unavailable\n"
 
 
 async def test_get_loads_nothing_that_only_other_calls_need(monkeypatch: pytest.MonkeyPatch) -> None:
