@@ -169,6 +169,7 @@ class LeaseHub:
         self._outbox: asyncio.Queue[int] | None = None
         self._task: asyncio.Task[None] | None = None
         self._waited = 0.0  # seconds without a response while a renewal is pending
+        self._was_overdue = False  # a stream has been given up since the last response
         self.resumption = Resumption(pool, is_urgent=True)
 
     def add(self, keep_alive: KeepAlive) -> None:
@@ -236,6 +237,7 @@ class LeaseHub:
                     reading.result()
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
                 if self._is_overdue():
+                    self._was_overdue = True
                     self.resumption.avoid(endpoint)
                     raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
         finally:
@@ -248,6 +250,7 @@ class LeaseHub:
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
                 self._waited = -POLL_SECONDS  # the next poll ends an interval that has had a response
+                self._was_overdue = False
                 self.resumption.succeeded()
                 for keep_alive in list(self._kept.get(message.ID, ())):
                     keep_alive.answered(message)
@@ -261,7 +264,10 @@ class LeaseHub:
         if not timeouts:
             self._waited = 0.0
             return False
-        return self._waited >= min(timeouts)
+
+        # If one member was too slow, all may be overloaded, and moving on as quickly again would renew nothing.
+        factor = 2 if self._was_overdue else 1
+        return self._waited >= factor * min(timeouts)
 
 
 async def _requests(outbox: asyncio.Queue[int]) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:
