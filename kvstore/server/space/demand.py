@@ -19,12 +19,12 @@ from kvstore.state.operations import txn_in
 from kvstore.state.space_cost import op_cost, txn_cost
 from kvstore.state.tasks.admission.ids import id_in_queue, id_to_read
 from kvstore.state.tasks.commands.attempts import held_attempt
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import failure_bytes
 from kvstore.state.tasks.reads import UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.tasks.tables.journals import ENTRY_BYTES, read_head
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 

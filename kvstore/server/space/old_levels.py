@@ -14,12 +14,12 @@ from kvstore.server.space.retention import HIGH_SHARE, TASK_AGE_MS_MIN, TASK_TAR
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands.timers import may_expire_early
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.options import KEEP_MS
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.groups import GROUPS
-from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.tasks.tables.journals import HEADS, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
 

@@ -12,9 +12,9 @@ from kvstore.server.space.old_levels import delete_oldest_tasks
 from kvstore.server.space.retention import TASK_AGE_MS_MIN
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands.deletion import PRUNED_BYTES_MAX, may_prune
+from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.reads import read_end
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables import index
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 log = structlog.get_logger(__name__)

@@ -13,9 +13,9 @@ from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt, TaskState
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.admission.permissions import refuse_task
 from kvstore.state.tasks.commands.losses import is_suspect
+from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.reads import read_status
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
-from kvstore.state.tasks.tables.index import is_run
 from kvstore.state.topics.gaps import GAP_SUB
 from raft.varint import varint
 

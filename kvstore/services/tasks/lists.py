@@ -31,9 +31,9 @@ from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.admission.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.commands.indexing import has_index
+from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables import index
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import read_continued_payload, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND

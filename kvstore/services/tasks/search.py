@@ -1,4 +1,4 @@
-"""Reads the index of tasks (state/tasks/tables/index.py) as it was at one moment."""
+"""Reads the index of tasks (state/tasks/ledger/index.py) as it was at one moment."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -9,7 +9,7 @@ from typing import Final, final
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, DONE, FAILED, RUNNING, WAITING
 from kvstore.server.replica import Replica
-from kvstore.state.tasks.tables import index
+from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.timer_rows import NEVER
 
 _STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, DONE + index.PRUNABLE, CANCELLED + index.PRUNABLE)

@@ -19,8 +19,8 @@ from kvstore.server.server import KvServer
 from kvstore.server.space.demand import key_cost, schedule_growth
 from kvstore.state.space_cost import task_cost
 from kvstore.state.tasks.commands.attempts import is_completed
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.index import TASK_BYTES
 
 
 def admit(

@@ -39,8 +39,8 @@ from kvstore.server.space.unread import queued
 from kvstore.services.history.follow import new_spans
 from kvstore.state.command import Op
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, next_revision
-from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.topics.gaps import row_after
 from kvstore.state.topics.quotas import exceeded, limits_of
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of

@@ -35,6 +35,14 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state import cluster_time
 from kvstore.state.tasks.admission.limits import has_room_later
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.index import (
+    PRUNABLE,
+    TASK_BYTES,
+    is_run,
+    listing_of,
+    prunable_definition_bytes,
+    write_rows,
+)
 from kvstore.state.tasks.options import failure_bytes, keep_ms
 from kvstore.state.tasks.reads import (
     ENDS,
@@ -55,14 +63,6 @@ from kvstore.state.tasks.tables.consumer_groups import (
     is_subscription,
 )
 from kvstore.state.tasks.tables.groups import Groups, is_in_group
-from kvstore.state.tasks.tables.index import (
-    PRUNABLE,
-    TASK_BYTES,
-    is_run,
-    listing_of,
-    prunable_definition_bytes,
-    write_rows,
-)
 from kvstore.state.tasks.tables.journals import RECORD_BYTES_MAX, Journals, journal_bytes
 from kvstore.state.tasks.tables.schedules import Schedules
 from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, JOURNAL, LATE, MILLISECOND, timer_row

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore.pb.tasks_pb2 import FAILED, Task, TaskDelivery, TaskState
-from kvstore.state.tasks.tables.index import TASK_BYTES
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 
 KEEP_MS: Final = 24 * 3_600_000
 KEEP_DEAD_LETTER_MS: Final = 7 * KEEP_MS

@@ -8,9 +8,9 @@ from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
+from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.tables.groups import GROUPS, Groups
-from kvstore.state.tasks.tables.index import is_run
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, read_head, read_run_status
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 from raft.varint import varint_at

@@ -5,10 +5,10 @@ from typing import Final
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import Delivery, Task, TasksFeed
 from kvstore.state.tasks.admission.ids import id_in_queue
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, advance_offset
-from kvstore.state.tasks.tables.index import TASK_BYTES
 
 _ID_TAG: Final = b"\x0a"  # of Task.id, which is the first field
 

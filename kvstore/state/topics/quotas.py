@@ -16,8 +16,8 @@ from kvstore.pb.tasks_pb2 import TaskCommand, TaskFailRequest
 from kvstore.state.prefix_quotas import RETRY_MS, backlog_limit, is_backlog_full, refusal, shown_prefix
 from kvstore.state.tasks.admission.permissions import permission_key
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.tables.index import TASK_BYTES
 
 SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while a quota is exceeded
 _QUEUES: Final = SUBSCRIPTION_QUEUE.encode()

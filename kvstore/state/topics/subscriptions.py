@@ -27,6 +27,7 @@ from kvstore.state import prefix_quotas
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.commands.clearing import begin_clearing
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.tables import consumer_groups
@@ -38,7 +39,6 @@ from kvstore.state.tasks.tables.consumer_groups import (
     start_of,
     updated,
 )
-from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.topics.offsets import stored_offset, subscribers
 
 IS_ORDERED: Final = KvError(

@@ -5,12 +5,12 @@ from struct import unpack
 
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, TaskSchedule, TaskSubmitRequest
 from kvstore.state.tasks.commands.staging import PARTS
+from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.storage import all_rows
 from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_status
 from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables import index
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import journal_bytes, read_head
 from kvstore.state.tasks.tables.schedules import SCHEDULES

@@ -15,10 +15,10 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
 from kvstore.state.prefix_quotas import RETRY_MS, Limit, backlog_limit, shown_prefix
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import queue_of
-from kvstore.state.tasks.tables.index import TASK_BYTES
 
 HELD_BACK_SHARE: Final = 2
 RESERVE_SHARE: Final = 3

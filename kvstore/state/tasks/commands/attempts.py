@@ -34,13 +34,13 @@ from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.commands.losses import COUNT_MAX, attempt_lost
 from kvstore.state.tasks.commands.submission import check_replaced, duplicates
 from kvstore.state.tasks.commands.txns import run_txn, with_txn
+from kvstore.state.tasks.ledger.index import TASK_BYTES, is_run
 from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
 from kvstore.state.tasks.reads import TASKS, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import (
     is_subscription,
 )
-from kvstore.state.tasks.tables.index import TASK_BYTES, is_run
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 from kvstore.state.txn import AppliedResult
 

@@ -10,10 +10,10 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.ledger.queue_state import Queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
-from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
 
 STEP_MAX: Final = 1000  # messages that one step removes or examines

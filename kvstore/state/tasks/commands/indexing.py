@@ -19,13 +19,13 @@ from kvstore.pb.tasks_pb2 import (
     TaskSchedule,
     TasksIndex,
 )
+from kvstore.state.tasks.ledger.index import TASK_BYTES, listing_of, write_rows
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_options, read_task
 from kvstore.state.tasks.redirects import REDIRECTS, queue_in
 from kvstore.state.tasks.tables import finished
 from kvstore.state.tasks.tables.aliases import count_alias
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.tables.index import TASK_BYTES, listing_of, write_rows
 from kvstore.state.tasks.tables.schedules import SCHEDULES
 
 STEP_ROWS: Final = 250

@@ -19,11 +19,11 @@ from kvstore.pb.tasks_pb2 import FAILED, StagedGroup, Task, TaskSubmitRequest, T
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.admission.limits import has_room_later
 from kvstore.state.tasks.admission.quotas import check_new
+from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery
 from kvstore.state.tasks.options import failure_bytes
 from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.tables.groups import GROUP_TAKEN
-from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
 # How long a partly submitted group waits for its next part. A retry of the last part is also recognised for this long.

@@ -34,10 +34,10 @@ from typing import Final, final
 
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.state.tasks.ledger.index import is_run, write_rows
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
 from kvstore.state.tasks.ledger.usage import FINISHED, SCHEDULE_COUNTS, Usage
-from kvstore.state.tasks.tables.index import is_run, write_rows
 from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
 from raft.varint import varint
 

@@ -1,1 +1,1 @@
-"""The tables that are stored beside the tasks: indexes, groups, journals and schedules."""
+"""The tables that are stored beside the tasks: aliases, groups, journals and schedules."""

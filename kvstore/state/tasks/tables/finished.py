@@ -11,9 +11,9 @@ from typing import Final
 
 from kvstore.pb.tasks_pb2 import FAILED, TaskEnd
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.index import TASK_BYTES, is_run
 from kvstore.state.tasks.reads import ENDS, exact_definition_bytes, has_finished, is_dead_letter
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.index import TASK_BYTES, is_run
 from kvstore.state.tasks.tables.journals import journal_bytes, read_head
 
 ALL_COUNTED: Final = b"\xff"  # sorts after every row
