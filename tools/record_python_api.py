@@ -18,7 +18,8 @@ from tools.pages import filled
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/python-api.md"
 WIDTH: Final = 120
-MODULE_PREFIX: Final = re.compile(r"\btypes\.")  # the client names some results by their package, to load them late
+# The client names some results by their module, to load them late.
+MODULE_PREFIX: Final = re.compile(r"\b(?:types|kvstore\.client\.\w+)\.")
 RESULTS: Final = [name for name in types.__all__ if inspect.isclass(getattr(types, name))]
 # Section title -> module -> names. An empty string selects every public name that the module defines.
 SECTIONS: Final = {

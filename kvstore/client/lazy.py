@@ -16,6 +16,7 @@ _DEFERRED: Final = (
     "kvstore.client.consumer",
     "kvstore.client.subscription",
     "kvstore.client.tasks",
+    "kvstore.common.codec",
 )
 
 

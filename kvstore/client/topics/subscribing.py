@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Unpack, cast
 
+import kvstore  # resolves the annotations, and loads their modules only then
 from kvstore.client.calls import Calls
 from kvstore.client.history import HistoryCalls, Time
 from kvstore.client.kv import KeysAndLeases
@@ -12,8 +13,8 @@ from kvstore.client.topics.options import PREFETCH, OnGap, RetryOptions, Subscri
 from kvstore.client.types import Bytes
 
 if TYPE_CHECKING:  # these modules are loaded by the first call that needs them
-    from kvstore.client.consumer import Consumer, DeadLetter
-    from kvstore.client.subscription import Subscription
+    import kvstore.client.consumer
+    import kvstore.client.subscription
     from kvstore.client.tasks import TaskCalls
 
 
@@ -40,7 +41,7 @@ class SubscriptionCalls:
         ttl: int = LOCK_TTL,
         on_gap: OnGap | None = None,
         **options: Unpack[RetryOptions],
-    ) -> "Subscription":
+    ) -> "kvstore.client.subscription.Subscription":
         """Read changes in revision order, resuming at an offset that the cluster stores. Not in etcd.
 
         One subscriber per name is active at a time, and `async with` waits to become that one. Iterate over the
@@ -91,7 +92,7 @@ class SubscriptionCalls:
         at_once: int | None = None,
         on_gap: OnGap | None = None,
         **options: Unpack[SubscriptionOptions],
-    ) -> "Consumer":
+    ) -> "kvstore.client.consumer.Consumer":
         """Join a consumer group, in which each message is assigned to one consumer at a time. Not in etcd.
 
         `async with` creates the group's subscription if it does not exist. Iterate over the consumer, and call `done`,
@@ -146,7 +147,7 @@ class SubscriptionCalls:
         else:
             await self.tasks.set_subscription(request, timeout=timeout)
 
-    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator["DeadLetter", None]:
+    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator["kvstore.client.consumer.DeadLetter", None]:
         """Iterate over the dead-lettered messages of a subscription of either kind.
 
         name: the name of the subscription. Raises `NotFound` if it does not exist.

@@ -2,13 +2,15 @@
 
 import asyncio
 import importlib
+import inspect
 import pickle
 import subprocess
 import sys
+import typing
 
 import pytest
 
-from kvstore.client import types
+from kvstore.client import Client, SyncClient, types
 from tests.kvstore.client.fake import FakeMember
 
 PROGRAM = """
@@ -30,11 +32,12 @@ import asyncio
 import resource
 import sys
 import kvstore.rpc.client.channel
-from kvstore.client import Client, errors
+from kvstore.client import Client, errors, txn
 
 async def main():
     async with Client(sys.argv[1], dial_timeout=0.1) as client:
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+        txn.signal("run", "name")
         try:
             await client.get("key")
         except errors.Unavailable:
@@ -74,3 +77,9 @@ def test_result_that_was_pickled_under_the_name_of_the_package_is_loaded() -> No
     alarm = types.Alarm(7, "NOSPACE")
     pickled = pickle.dumps(alarm, protocol=2).replace(types.Alarm.__module__.encode(), b"kvstore.client.types")
     assert pickle.loads(pickled) == alarm
+
+
+@pytest.mark.parametrize("client_class", [Client, SyncClient])
+def test_annotations_of_all_calls_can_be_resolved(client_class: type) -> None:
+    for _, method in inspect.getmembers(client_class, inspect.isfunction):
+        typing.get_type_hints(method)

@@ -80,9 +80,8 @@ class LenientReplay(Replay):
             if operation.kind == "wait" and operation.short_call in self.signalled:
                 raise RunStopped(_reversed_race(operation))
             if self.reversal is None and self._had_ended(operation):
-                self.reversal = _reversed_race(
-                    operation
-                )  # a tie may look alike, so it counts only if records stay unused
+                # A tie may look alike, so this counts only if records stay unused.
+                self.reversal = _reversed_race(operation)
                 self.is_unchecked = True
         self.dropped.clear()
 
