@@ -307,9 +307,8 @@ class SubscriptionService:
 def fill_in(subscription: Subscription) -> None:
     """Validate a client's subscription, and derive the keys of its topics. Raises KvError."""
     check_name("the name of a subscription", subscription.name)
-    has_slash = (
-        "/" in subscription.name and not subscription.is_ordered
-    )  # an ordered subscription's name may have slashes
+    # An ordered subscription's name may have slashes.
+    has_slash = "/" in subscription.name and not subscription.is_ordered
     if has_slash or len(subscription.name.encode()) > SUBSCRIPTION_NAME_BYTES_MAX:
         raise bad_request(
             f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: "

@@ -108,8 +108,9 @@ def _check_completion(tasks: Lifecycle, group: WriteGroup, completion: TaskCompl
         return
 
     attempts = tasks.ledger.workers[attempt.holder].held
-    oldest_token = min(token for token, other in attempts.items() if other.queue == attempt.queue)
-    share = RESERVE_SHARE if completion.token == oldest_token else HELD_BACK_SHARE
+    tokens_in_queue = (token for token, other in attempts.items() if other.queue == attempt.queue)
+    has_older = any(token < completion.token for token in tokens_in_queue)
+    share = HELD_BACK_SHARE if has_older else RESERVE_SHARE
     hold_back(tasks, group, queues, share)
 
 

@@ -68,13 +68,10 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
     """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
-    error = table.refuse_stale(who)
-    # The reads count towards the entry's work (`TaskRows.large_bytes`), also if the identity is stale.
-    queues = _written_queues(command, rows)
-    if error:
+    if error := table.refuse_stale(who):
         return error
 
-    for queue in dict.fromkeys(queues):
+    for queue in dict.fromkeys(_written_queues(command, rows)):
         if error := table.refuse_write(who, permission_key(queue)):
             return error
     if command.HasField("set_subscription"):

@@ -55,9 +55,7 @@ async def apply_append(
     if request.checkpoint.entry.kind == JournalEntry.CHILD:
         _adopt(tasks, request, head)
     succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, "", ())
-    response = TaskCompleteResponse()
-    if succeeded:
-        response = append(tasks, attempt, head, request, group.entry_time)
+    response = append(tasks, attempt, head, request, group.entry_time) if succeeded else TaskCompleteResponse()
     signals.send(tasks, group, ops)
     return with_txn(response, txn_response)
 
