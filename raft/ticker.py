@@ -11,8 +11,8 @@ After a stall:
 
 An overloaded member is not stalled. Its driver needs several iterations of the event loop for one turn, and together
 they may outlast the election timeout. So with `check_fitness`, the timer stands in for a late driver and sends signs of
-life. It does so only for a few iterations, which pass quickly if the driver is waiting for a hung disk. Such a leader
-also steps down only after two election timeouts, since its followers may wait for that long.
+life. It does so only for a few iterations, while the member hears a quorum and no save is overdue. With
+`check_fitness`, a leader also steps down only after two election timeouts, since its followers may wait for that long.
 """
 
 import asyncio

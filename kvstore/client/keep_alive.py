@@ -169,7 +169,7 @@ class LeaseHub:
         self._outbox: asyncio.Queue[int] | None = None
         self._task: asyncio.Task[None] | None = None
         self._waited = 0.0  # seconds without a response while a renewal is pending
-        self._was_overdue = False  # a stream has been given up since the last response
+        self._met_busy_member = False  # the last stream was given up although its member was alive
         self.resumption = Resumption(pool, is_urgent=True)
 
     def add(self, keep_alive: KeepAlive) -> None:
@@ -177,6 +177,7 @@ class LeaseHub:
         if self._outbox is not None:
             keep_alive.ask()
         if self._task is None:
+            self._met_busy_member = False
             self.resumption = Resumption(self._pool, is_urgent=True)
             self._task = asyncio.create_task(self._run(), name="lease stream")
             self._task.add_done_callback(self._ended)
@@ -237,7 +238,7 @@ class LeaseHub:
                     reading.result()
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
                 if self._is_overdue():
-                    self._was_overdue = True
+                    self._met_busy_member = self.resumption.has_responded
                     self.resumption.avoid(endpoint)
                     raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
         finally:
@@ -250,7 +251,7 @@ class LeaseHub:
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
                 self._waited = -POLL_SECONDS  # the next poll ends an interval that has had a response
-                self._was_overdue = False
+                self._met_busy_member = False
                 self.resumption.succeeded()
                 for keep_alive in list(self._kept.get(message.ID, ())):
                     keep_alive.answered(message)
@@ -265,8 +266,8 @@ class LeaseHub:
             self._waited = 0.0
             return False
 
-        # If one member was too slow, all may be overloaded, and moving on as quickly again would renew nothing.
-        factor = 2 if self._was_overdue else 1
+        # If one member was too busy, all may be overloaded, and moving on as quickly again would renew nothing.
+        factor = 2 if self._met_busy_member else 1
         return self._waited >= factor * min(timeouts)
 
 

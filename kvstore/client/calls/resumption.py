@@ -57,6 +57,11 @@ class Resumption:
         self._diversions = Diversions(pool)
 
     @property
+    def has_responded(self) -> bool:
+        """Whether the current stream has had any message, such as the heartbeat that a member sends at once."""
+        return self._silence.has_responded
+
+    @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The metadata for the next stream."""
         return (*STREAM_METADATA, MAY_FAIL_OVER) if self._diversions.are_wanted else STREAM_METADATA

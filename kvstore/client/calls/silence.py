@@ -31,14 +31,14 @@ class Silence:
     def begin(self) -> None:
         """Begin to time a new stream."""
         self._seconds = 0.0
-        self._has_responded = False
+        self.has_responded = False
         self._has_heartbeats = False
         self._has_rare_heartbeats = False
 
     def heard(self, message: Any) -> bool:
         """Take note of a message, and return whether it is a heartbeat."""
         self._seconds = 0.0
-        self._has_responded = True
+        self.has_responded = True
         self._quick_attempts = 0
         if message.ListFields():
             return False
@@ -50,7 +50,7 @@ class Silence:
 
     def poll(self) -> bool:
         """Count a poll without a message, and return whether the stream should be given up."""
-        if self._has_responded and not self._has_heartbeats:
+        if self.has_responded and not self._has_heartbeats:
             return False
         self._seconds += POLL_SECONDS
         if self._may_be_at_hung_member():
@@ -62,7 +62,7 @@ class Silence:
         return True
 
     def _may_be_at_hung_member(self) -> bool:
-        if self._has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
+        if self.has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
             return False
         balancer = self._pool.preferred.balancer
         if balancer.is_present:

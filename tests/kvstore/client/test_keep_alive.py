@@ -9,6 +9,7 @@ from tests.kvstore.client.fake import FakeMember
 
 class SlowLeases(rpc_pb2_grpc.LeaseServicer):
     async def LeaseKeepAlive(self, request_iterator, context):
+        yield rpc_pb2.LeaseKeepAliveResponse()  # a heartbeat
         async for request in request_iterator:
             await asyncio.sleep(1.4 * keep_alive.RESPONSE_SECONDS_MAX)
             yield rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=600)
