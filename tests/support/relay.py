@@ -68,6 +68,9 @@ class Relay:
         self._server.close()
         for link in list(self.links):
             link.close()
+        # A connection with unsent data stays open until its peer reads, which a failed test's client never does.
+        for task in self._tasks:
+            task.cancel()
         await asyncio.gather(*self._tasks)
 
     def arm(self, way, moment, methods):
@@ -88,7 +91,7 @@ class Relay:
     async def _serve(self, reader, writer):
         self._tasks.add(asyncio.current_task())
         try:
-            with suppress(OSError, TimeoutError):
+            with suppress(OSError, TimeoutError, asyncio.CancelledError):
                 async with asyncio.timeout(5):
                     server = await asyncio.open_connection(*self.target)
                 link = Link(self, (reader, writer), server)

@@ -6,8 +6,9 @@ sample with each kind, way and moment, and `make test-all` runs all cells.
 
 import asyncio
 import itertools
+import threading
 import traceback
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -30,6 +31,21 @@ VALUES = [b"0", b"1", b"2"]
 LARGE = 700_000  # a member sends values of this size in several messages
 
 
+async def in_daemon_thread(function, *arguments):
+    """A failed cell may leave its call blocked, and the loop's shutdown would wait forever for an executor's thread."""
+
+    def run():
+        try:
+            result.set_result(function(*arguments))
+        except BaseException as error:
+            result.set_exception(error)
+
+    result = Future()
+    result.set_running_or_notify_cancel()
+    threading.Thread(target=run, daemon=True).start()
+    return await asyncio.wrap_future(result)
+
+
 class Threaded:
     """Lets the code of a cell use a blocking object as it uses its asyncio twin."""
 
@@ -47,19 +63,19 @@ class Threaded:
         return (lambda *args, **kwargs: Threaded(partial(found, *args, **kwargs))) if callable(found) else found
 
     def __await__(self):
-        found = yield from asyncio.to_thread(self._get).__await__()
+        found = yield from in_daemon_thread(self._get).__await__()
         return Threaded.of(found) if hasattr(found, "__iter__") and not isinstance(found, tuple | list) else found
 
     async def __aenter__(self):
-        self._entered = await asyncio.to_thread(self._get)
-        return Threaded.of(await asyncio.to_thread(self._entered.__enter__))
+        self._entered = await in_daemon_thread(self._get)
+        return Threaded.of(await in_daemon_thread(self._entered.__enter__))
 
     async def __aexit__(self, *raised):
-        await asyncio.to_thread(self._entered.__exit__, *raised)
+        await in_daemon_thread(self._entered.__exit__, *raised)
 
     async def __aiter__(self):
-        items = await asyncio.to_thread(lambda: iter(self._get()))
-        while (item := await asyncio.to_thread(next, items, None)) is not None:
+        items = await in_daemon_thread(lambda: iter(self._get()))
+        while (item := await in_daemon_thread(next, items, None)) is not None:
             yield item
 
 
@@ -366,7 +382,6 @@ async def test_no_interruption_loses_or_repeats_anything(tmp_path):
                 user = make.__name__ if make else "worker"
                 failures.append(f"{kind.__name__} of {user}, {way} at {moment}: {traceback.format_exc()}")
 
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(4 * AT_ONCE))
     chosen = CELLS if tries_all() else CELLS[::SAMPLED]
     cells, failures = iter(chosen), []
     with Cluster(1, tmp_path) as cluster:
