@@ -83,7 +83,7 @@ clean: ## remove .venv and all build output; data directories stay
 ##@ Edit
 
 test: $(DEV_READY) ## the tests that need only Python; four minutes on two cores
-	$(PARALLEL) -m "not slow and not long" --ignore=tests/e2e $(ARGS)
+	$(PARALLEL) -m "not slow and not long" $(ARGS)
 
 test-slow: $(DEV_READY) ## the tests with real members and other programs; ten minutes
 	$(PARALLEL) -m "slow and not long" --durations=10 $(ARGS)
@@ -246,7 +246,7 @@ celery-tests: $(DEV_READY) ## suite: Celery's integration tests on kvstore, and 
 	$(SCRATCH) $(BIN)/python -m tests.compat.celery $(ARGS)
 celery-faults: $(DEV_READY) ## suite: 10,000 tasks on Celery workers with Flower, through killed members and workers and partitions
 	$(SCRATCH) $(BIN)/uv run --no-project --python $(BIN)/python --with flower==2.2.0,celery==5.7.0 python -m tests.compat.celery.faults $(ARGS)
-pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with the MCP case that `make test` leaves out
+pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with the MCP case that CI leaves out
 	$(BIN)/uv run --no-project --python $(BIN)/python --with 'fastmcp-slim[client,server]==4.2.11' \
 		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)

@@ -31,6 +31,8 @@ from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow  # importing Pydantic AI takes seconds
+
 ROOT = Path(__file__).parents[3]
 SECONDS = 60
 
@@ -118,7 +120,6 @@ async def work_until_killed(address, strict):
         await Worker(app).run()
 
 
-@pytest.mark.slow
 async def test_killed_agent_resumes_without_repeating_requests_or_writes(app, member, strict):
     requests = []
     handle = await app.submit(payments(app, requests, is_killed=False))

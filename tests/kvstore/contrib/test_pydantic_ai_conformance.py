@@ -16,6 +16,8 @@ from kvstore.tasks.workflows.store import Store
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow  # importing Pydantic AI takes seconds
+
 
 class Engine:
     """Keeps a run open after its agent has finished. To recover the run, a new worker replays it from its journal."""
