@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 # Failed assertions then show their values in the support modules of these folders too.
 pytest.register_assert_rewrite("tests.docs", "tests.e2e", "tests.kvstore")
 
-pytest_plugins = [f"tests.support.{name}" for name in ("tiers", "compiled", "quick_collection")]
+pytest_plugins = [f"tests.support.{name}" for name in ("tiers", "compiled", "quick_collection", "quiet.plugin")]
 
 # No deadline per example: on a busy machine a deadline causes failures that reveal no bug.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)

@@ -12,7 +12,7 @@ import subprocess
 import sys
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import permutations
 from typing import Final, final
 
@@ -72,7 +72,8 @@ class Relay:
             self._open.clear()
 
     async def serve(self, reader: StreamReader, writer: StreamWriter) -> None:
-        with suppress(asyncio.CancelledError):  # the relay is exiting, and asyncio would log the cancellation
+        # The relay's exit cancels this task, and asyncio would log that.
+        with suppress(asyncio.CancelledError), closing(writer):
             await self._connect(reader, writer)
 
     async def _connect(self, reader: StreamReader, writer: StreamWriter) -> None:
@@ -80,9 +81,9 @@ class Relay:
         try:
             target_reader, target_writer = await asyncio.open_connection(HOST, self._port)
         except OSError:  # the member has been killed
-            writer.close()
             return
-        await asyncio.gather(self._pass_on(reader, target_writer), self._pass_on(target_reader, writer))
+        with closing(target_writer):
+            await asyncio.gather(self._pass_on(reader, target_writer), self._pass_on(target_reader, writer))
 
     async def _pass_on(self, reader: StreamReader, writer: StreamWriter) -> None:
         with suppress(OSError):
@@ -97,10 +98,12 @@ class Relay:
 async def run(ports: dict[str, int]) -> None:
     """Print the relay ports, then apply one partition per line of stdin until it is closed."""
     relays: dict[Pair, Relay] = {}
+    servers: list[asyncio.Server] = []
     relay_ports: dict[str, dict[str, int]] = {name: {} for name in ports}
     for source, target in permutations(ports, 2):
         relay = relays[source, target] = Relay(ports[target])
         server = await asyncio.start_server(relay.serve, HOST, 0)
+        servers.append(server)
         relay_ports[source][target] = server.sockets[0].getsockname()[1]
     print(json.dumps(relay_ports), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
@@ -108,6 +111,9 @@ async def run(ports: dict[str, int]) -> None:
         for (source, target), relay in relays.items():
             relay.set_open((source in partitioned) == (target in partitioned))
         print("done", flush=True)
+
+    for server in servers:
+        server.close()
 
 
 if __name__ == "__main__":

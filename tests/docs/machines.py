@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.docs.pages import ROOT
 from tests.support.cluster import clean_environment
 from tests.support.programs import program, shared_kvctl
+from tests.support.quiet.plugin import Quiet
 
 PAGES = ROOT / "docs/operations"
 BLOCK_SECONDS = 120.0
@@ -73,10 +74,11 @@ def _as_shell(language: str, text: str) -> str:
 
 
 class Machine:
-    def __init__(self, root: Path, number: int, path: str) -> None:
+    def __init__(self, root: Path, number: int, path: str, quiet: Quiet) -> None:
         self.root = root
         self.home = root / "home"
         self._path = path
+        self._quiet = quiet
         self._number = number
         for folder in ("home/.config", "var/tmp", "var/lib/kvstore"):
             (root / folder).mkdir(parents=True)
@@ -109,7 +111,7 @@ class Machine:
                     "XDG_CONFIG_HOME": str(self.home / ".config"),
                     "TMPDIR": str(self.root / "var/tmp"),
                     "PATH": self._path,
-                    "PYTHONPATH": str(ROOT),
+                    **self._quiet.environment,
                     "KVCTL_COMMAND_TIMEOUT": "30s",
                 },
                 start_new_session=True,
@@ -122,6 +124,7 @@ class Machine:
             output.seek(0)
             shown = output.read()
         assert bash.returncode == 0, f"on {self.root.name}:\n{text}\n{shown[-3000:]}"
+        self._quiet.read_output(shown)
         return shown
 
 
@@ -131,8 +134,8 @@ class Machines:
     Each method takes a string of space-separated machine names, and runs on those machines in parallel.
     """
 
-    def __init__(self, folder: Path, path: str) -> None:
-        self.all = {name: Machine(folder / name, number, path) for number, name in enumerate(NAMES, 1)}
+    def __init__(self, folder: Path, path: str, quiet: Quiet) -> None:
+        self.all = {name: Machine(folder / name, number, path, quiet) for number, name in enumerate(NAMES, 1)}
         self.pasted: set[str] = set()
         self._blocks = page_blocks()
 
@@ -168,14 +171,15 @@ class Machines:
 
 
 @contextmanager
-def machines(folder: Path) -> Iterator[Machines]:
+def machines(folder: Path, quiet: Quiet) -> Iterator[Machines]:
     with program("kvstore") as programs:
         for name, text in STAND_INS.items():
             (programs / name).write_text(f"#!/bin/sh\n{text}\n")
             (programs / name).chmod(0o755)
-        site = Machines(folder, f"{programs}:{Path(shared_kvctl()).parent}:{sys.prefix}/bin:/usr/bin:/bin")
+        site = Machines(folder, f"{programs}:{Path(shared_kvctl()).parent}:{sys.prefix}/bin:/usr/bin:/bin", quiet)
         try:
             yield site
+            quiet.begin_faults()  # the members are killed below
         finally:
             site.run(" ".join(site.all), "systemctl kill kvstore")
             for journal in sorted(folder.glob("*/journal")):  # pytest shows this if the test has failed

@@ -10,6 +10,7 @@ import pytest
 from kvstore.client import Client, SyncClient
 from tests.docs.machines import NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
 from tests.e2e.backups.workload import LOST_SECONDS_MAX, URL, Load, check_state
+from tests.support.quiet.plugin import Quiet
 from tests.support.s3 import can_serve_s3, s3_server
 from tests.support.waiting import until
 
@@ -21,8 +22,9 @@ SHIPPED = "ls /var/lib/kvstore/backups/log/*/base/*.db"
 
 @pytest.mark.long
 @pytest.mark.timeout(560)
-def test_each_recovery_procedure_works_as_documented(tmp_path: Path) -> None:
-    with machines(tmp_path) as site:
+def test_each_recovery_procedure_works_as_documented(tmp_path: Path, quiet: Quiet) -> None:
+    with machines(tmp_path, quiet) as site:
+        quiet.begin_faults()
         site.paste(ALL, "deploy#2-configure")
         site.paste(ALL, "deploy#3-start")
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
@@ -49,9 +51,10 @@ def test_each_recovery_procedure_works_as_documented(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(560)
 @pytest.mark.skipif(not can_serve_s3(), reason="needs an rclone that can serve S3")
-def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty(tmp_path: Path) -> None:
+def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty(tmp_path: Path, quiet: Quiet) -> None:
     (tmp_path / "s3/backups").mkdir(parents=True)
-    with s3_server(tmp_path / "s3") as variables, machines(tmp_path) as site:
+    with s3_server(tmp_path / "s3") as variables, machines(tmp_path, quiet) as site:
+        quiet.begin_faults()
         site.paste(ALL, "deploy#2-configure")
         for name in ALL.split():
             with (site.all[name].root / "etc/kvstore/kvstore.env").open("a") as file:

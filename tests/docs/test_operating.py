@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.machines import EXITED, HEALTHY, PAGES, THREE_HEALTHY, Machines, machines, page_blocks
+from tests.support.quiet.plugin import Quiet
 
 ALL = "m1 m2 m3"
 BACKUP = "var/tmp/kvstore-backup.db"
@@ -41,10 +42,12 @@ def test_skipped_blocks_have_valid_syntax_and_set_their_variables(block: str) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(560)
-def test_documented_steps_deploy_and_repair_a_cluster(tmp_path: Path) -> None:
-    with machines(tmp_path) as site:
+def test_documented_steps_deploy_and_repair_a_cluster(tmp_path: Path, quiet: Quiet) -> None:
+    with machines(tmp_path, quiet) as site:
         deploy(site)
         monitor(site)
+        quiet.begin_faults()
+        find_a_stopped_member(site)
         back_up_and_restore(site)
         change_members(site)
         lose_the_majority(site)
@@ -73,6 +76,9 @@ def monitor(site: Machines) -> None:
     site.paste("m1", "troubleshooting#the-disk-is-full", r"\A(\w+_bytes \S+\n){4}\Z")
     site.paste("m1", "troubleshooting#too-many-open-files", r"\A(process_\w+_fds \S+\n){2}\Z")
     site.paste("m1", "troubleshooting#slow-writes-and-leader-changes", "fsync_duration_seconds_count")
+
+
+def find_a_stopped_member(site: Machines) -> None:
     site.run("m3", "systemctl stop kvstore")
     site.paste("m3", "troubleshooting#a-log-entry-stops-members", r"(?m)^\W*3\b", edits={"1234": "3"})
     site.run("m1", "until kvctl peers | grep 'not m3'; do sleep 1; done")

@@ -4,8 +4,8 @@ A page is run from top to bottom: its shell commands in one bash, its Python in 
 member, whose address replaces every 127.0.0.1:PORT. The expected output is the text below a `$ command`, or the comment
 after a print().
 
-Lines that need more than one member, a folder and a few seconds are skipped (see BEYOND). The pages of docs/operations
-start members of their own, so test_operating.py runs those pages.
+Lines that need more than one member, a folder and a few seconds are skipped (see pages.py). The pages of
+docs/operations start members of their own, so test_operating.py runs those pages.
 """
 
 import re
@@ -27,12 +27,18 @@ from tests.docs.pages import ROOT, blocks, commands, headings, plain
 from tests.kvstore.backup.programs import ETCDUTL
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.programs import shared_kvctl
+from tests.support.quiet.plugin import Quiet
 from tools.pages import filled
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SHARING_A_MEMBER = [page for page in PAGES if page.parent.name != "operations"]
 ON_PYPI = [ROOT / "kvstore" / "README.md", ROOT / "deploy" / "client" / "README.md"]
 PROGRAMS = [*SHARING_A_MEMBER, *ON_PYPI]
+# The warnings of the failures and risks that a page shows on purpose.
+SHOWN_WARNINGS = {
+    "docs/guides/migrate-from-etcd.md": ["will be used again", "lacks the writes that only etcd's log has"],
+    "docs/guides/workflows.md": ["SoldOut"],
+}
 DONE = "-- done --"  # printed after each command
 TIMEOUT_SECONDS = 500.0  # per page; on a busy machine each kvctl call takes several seconds
 
@@ -42,9 +48,9 @@ def name_of(page: Path) -> str:
 
 
 @pytest.fixture(scope="module")
-def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+def member(tmp_path_factory: pytest.TempPathFactory, quiet_environment: dict[str, str]) -> Iterator[Member]:
     """A running member with some history that the examples can compact."""
-    with Cluster(1, tmp_path_factory.mktemp("cluster"), admin=True) as cluster:
+    with Cluster(1, tmp_path_factory.mktemp("cluster"), admin=True, environment=quiet_environment) as cluster:
         for _ in range(50):
             cluster.kv().Put(rpc_pb2.PutRequest(key=b"counter"))
         yield cluster.members[0]
@@ -67,10 +73,10 @@ def folder(tmp_path: Path, member: Member) -> Path:
 
 
 def typed(
-    program: list[str], text: str, folder: Path, member: Member, *programs: Path
+    program: list[str], text: str, folder: Path, member: Member, quiet: Quiet, *programs: Path
 ) -> "subprocess.CompletedProcess[str]":
     """Run `program` with `text` as its input. `programs` are folders to put first on the PATH."""
-    return subprocess.run(
+    result = subprocess.run(
         program,
         input=re.sub(r"127\.0\.0\.1:\d+", member.target, text),
         capture_output=True,
@@ -80,18 +86,23 @@ def typed(
         cwd=folder,
         env={
             **clean_environment(),
+            **quiet.environment,
             "PATH": ":".join([*map(str, programs), f"{ETCDUTL.parent}:{sys.prefix}/bin:/usr/bin:/bin"]),
             "HOME": str(folder),
-            "PYTHONPATH": str(ROOT),
             "KVCTL_ENDPOINTS": member.target,
         },
     )
+    quiet.read_output(result.stderr)
+    return result
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_SECONDS + 60)
 @pytest.mark.parametrize("page", [page for page in SHARING_A_MEMBER if commands(page)], ids=name_of)
-def test_shell_examples_run_and_print_the_documented_output(page: Path, folder: Path, member: Member) -> None:
+def test_shell_examples_run_and_print_the_documented_output(
+    page: Path, folder: Path, member: Member, quiet: Quiet
+) -> None:
+    quiet.allow(*SHOWN_WARNINGS.get(name_of(page), []))
     found = commands(page)
     script = "".join(f"{command}\necho '{DONE}'\n" for command, _ in found)
     done = typed(
@@ -99,6 +110,7 @@ def test_shell_examples_run_and_print_the_documented_output(page: Path, folder: 
         script,
         folder,
         member,
+        quiet,
         Path(shared_kvctl()).parent,
     )
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-2000:]
@@ -123,12 +135,15 @@ def test_documented_make_targets_and_variables_exist() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PROGRAMS if blocks(page, "python")], ids=name_of)
-def test_python_examples_run_and_print_the_documented_output(page: Path, folder: Path, member: Member) -> None:
+def test_python_examples_run_and_print_the_documented_output(
+    page: Path, folder: Path, member: Member, quiet: Quiet
+) -> None:
+    quiet.allow(*SHOWN_WARNINGS.get(name_of(page), []))
     text = "\n".join(blocks(page, "python"))
     program = text
     if "asyncio.run(" not in text:
         program = f"import asyncio\nasync def main():\n{indent(text, '    ')}\nasyncio.run(main())"
-    done = typed([sys.executable, "-"], program, folder, member)
+    done = typed([sys.executable, "-"], program, folder, member, quiet)
     assert done.returncode == 0, done.stderr
     at = 0
     for expected in re.findall(r"print\(.*\)  # (.*)", text):

@@ -13,6 +13,7 @@ import pytest
 
 from tests.docs.pages import ROOT
 from tests.support.cluster import Cluster, clean_environment
+from tests.support.quiet.plugin import Quiet
 
 PAGE = (ROOT / "docs/guides/locks-and-recipes.md").read_text()
 WAIT = """
@@ -91,8 +92,8 @@ wait(lambda: addresses("web"))
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(3, tmp_path_factory.mktemp("cluster")) as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory, quiet_environment: dict[str, str]) -> Iterator[Cluster]:
+    with Cluster(3, tmp_path_factory.mktemp("cluster"), environment=quiet_environment) as cluster:
         yield cluster
 
 
@@ -102,7 +103,7 @@ def test_every_recipe_is_checked() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CHECKS)
-def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path: Path) -> None:
+def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path: Path, quiet: Quiet) -> None:
     for member in cluster.members:
         if not member.running:
             member.start()
@@ -119,6 +120,6 @@ def test_recipe_runs_and_passes_its_check(name: str, cluster: Cluster, tmp_path:
         timeout=110,
         check=False,
         cwd=tmp_path,
-        env={**clean_environment(), "PYTHONPATH": str(ROOT)},
+        env={**clean_environment(), **quiet.environment},
     )
     assert done.returncode == 0, done.stdout + done.stderr

@@ -8,6 +8,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.docs.machines import NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
+from tests.support.quiet.plugin import Quiet
 from tests.support.waiting import wait_for
 
 ALL = "m1 m2 m3"
@@ -15,10 +16,12 @@ ALL = "m1 m2 m3"
 
 @pytest.mark.slow
 @pytest.mark.timeout(560)
-def test_documented_steps_secure_a_cluster(tmp_path: Path) -> None:
-    with machines(tmp_path) as site:
+def test_documented_steps_secure_a_cluster(tmp_path: Path, quiet: Quiet) -> None:
+    quiet.allow("Can not control echo", "Password input may be echoed")  # the test types without a terminal
+    with machines(tmp_path, quiet) as site:
         set_up_tls(site)
         authorize(site)
+        quiet.begin_faults()  # the old certificates are refused, and a member restarts
         rotate_the_ca(site)
         reset_the_password(site)
     assert site.pasted >= {block for block in page_blocks() if block.startswith("security#")}

@@ -1,47 +1,13 @@
 """The pytest fixtures that kvstore provides to other projects."""
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from kvstore.client import SyncClient
 from kvstore.client.errors import ClientError
 from kvstore.testing.cluster import Cluster
 from kvstore.testing.stores import Stores
-from tests.support.cluster import clean_environment
 
 pytestmark = pytest.mark.slow
-
-ROOT = Path(__file__).parents[2]
-
-
-def test_example_project_passes_its_tests(tmp_path: Path) -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "kvstore.testing.plugin",
-        "-p",
-        "no:cacheprovider",
-        "-p",
-        "no:langsmith_plugin",
-        "-c",
-        os.devnull,
-    ]
-    done = subprocess.run(
-        [*command, "--rootdir=.", "."],
-        cwd=ROOT / "examples" / "testing",
-        env={**clean_environment(), "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "4 passed" in done.stdout
 
 
 def test_each_store_starts_empty_on_a_new_address() -> None:

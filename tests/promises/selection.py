@@ -3,10 +3,11 @@
 import re
 from pathlib import Path
 
-# The tests of each public interface. Those of the integrations, the fixtures and the library also run examples/.
+# The tests of each public interface. Some of them also run examples/.
 INTERFACES = {
     "the manual": [
         "docs/test_pages.py",
+        "docs/test_examples.py",
         "docs/test_recipes.py",
         "docs/test_operating.py",
         "docs/test_security.py",

@@ -444,6 +444,7 @@ def test_state_that_overrides_dump_without_restore_is_refused():
         Member(type("Half", (Account,), {"dump": lambda self: []})(), "unused", A)
 
 
+@pytest.mark.usefixtures("quiet_simulation")
 def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
     example = runpy.run_path(str(Path(raft.__file__).parents[1] / "examples/sqlite/replicated_sqlite.py"))
     cluster = raft_cluster(example["Database"], checkpoint_seconds=1)
@@ -464,6 +465,7 @@ def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
     assert [cluster.read(at, lambda db: db.select("select n from t")) for at in (A, B, C)] == [[[1], [2]]] * 3
 
 
+@pytest.mark.usefixtures("quiet_simulation")
 def test_sqlite_example_replicates_full_text_tables_and_schema_changes(raft_cluster):
     example = runpy.run_path(str(Path(raft.__file__).parents[1] / "examples/sqlite/replicated_sqlite.py"))
     cluster = raft_cluster(example["Database"], checkpoint_seconds=1)

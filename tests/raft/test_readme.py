@@ -15,6 +15,7 @@ import pytest
 
 import raft
 from tests.support.ports import free_ports
+from tests.support.quiet.plugin import Quiet
 
 README = Path(raft.__file__).parent / "README.md"
 NODE = README.with_name("NODE.md")
@@ -28,9 +29,10 @@ def examples(page: Path) -> list[str]:
 class Counters:
     """Three processes of the counter example, controlled through their stdin and stdout."""
 
-    def __init__(self, path: Path, page: Path) -> None:
+    def __init__(self, path: Path, page: Path, quiet: Quiet) -> None:
         self._path = path
         self._page = page
+        self._quiet = quiet
         self._script = path / "counter.py"
         self._script.write_text(examples(page)[0])
         self._ports = [str(port) for port in free_ports(3)]
@@ -47,7 +49,7 @@ class Counters:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=(self._path / f"errors{number}").open("a"),
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            env={**os.environ, **self._quiet.environment},
             text=True,
             bufsize=1,
         )
@@ -100,8 +102,8 @@ class Counters:
 
 
 @pytest.fixture(params=[README, NODE], ids=lambda page: page.name)
-def counters(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Counters]:
-    made = Counters(tmp_path, request.param)
+def counters(tmp_path: Path, request: pytest.FixtureRequest, quiet: Quiet) -> Iterator[Counters]:
+    made = Counters(tmp_path, request.param, quiet)
     try:
         for number in (1, 2, 3):
             made.start(number)
@@ -118,6 +120,7 @@ def test_first_example_has_at_most_20_lines() -> None:
     assert len(examples(README)[0].splitlines()) <= 20
 
 
+@pytest.mark.usefixtures("quiet_simulation")
 def test_example_of_the_fixture_passes(raft_cluster: Callable[..., object]) -> None:
     counter, _, test = examples(README)
     names = {"pytest": pytest}
@@ -134,13 +137,14 @@ def test_member_needs_only_grpcio_and_protobuf() -> None:
 
 
 @pytest.mark.slow
-def test_three_processes_count_together_and_survive_a_kill(counters: Counters) -> None:
+def test_three_processes_count_together_and_survive_a_kill(counters: Counters, quiet: Quiet) -> None:
     assert counters.sum(1) == 0
     for number in range(100):
         counters.add(number % 3 + 1, 1)
     counters.until(lambda: counters.sum(1) == 100)
     assert counters.sum(2) == counters.sum(3) == 100
 
+    quiet.begin_faults()
     counters.kill(2)
     assert counters.sum(1) == 100  # waits until there is a leader again
     for _ in range(50):

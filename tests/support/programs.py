@@ -20,6 +20,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 
 from tests.support.nursery import import_all
+from tests.support.quiet import recorder
 
 # It uses only built-in modules, because importing json, signal and socket would take most of its time.
 PROGRAM = """#!{python} -IS
@@ -122,4 +123,5 @@ if __name__ == "__main__":
     gc.collect()
     gc.freeze()
     _serve(*sys.argv[1:])
+    recorder.install()  # a forked process does not import the sitecustomize of its caller's environment
     main()

@@ -22,6 +22,7 @@ from kvstore.tasks.workflows import wait_for
 from tests.compat.clients.programs import BUILD_SECONDS, HERE, TEST_SECONDS
 from tests.kvstore.tasks.workers import working
 from tests.support.cluster import Cluster
+from tests.support.quiet.plugin import Quiet
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(TEST_SECONDS)]
@@ -70,8 +71,10 @@ async def welcome() -> str:
     return await wait_for("greeted", str)
 
 
-async def test_example_signals_each_run_once_through_restarts(example: list[str], tmp_path: Path) -> None:
-    with Cluster(3, tmp_path / "cluster") as cluster, running([*example, *[one.target for one in cluster.members]]):
+async def test_example_signals_each_run_once_through_restarts(example: list[str], tmp_path: Path, quiet: Quiet) -> None:
+    quiet.begin_faults()
+    cluster = Cluster(3, tmp_path / "cluster", environment=quiet.environment)
+    with cluster, running([*example, *[one.target for one in cluster.members]]):
         async with App(",".join(cluster.endpoints)) as app:
             client, workflow = app.client, app.workflow(name="welcome")(welcome)
             names: dict[str, str] = {}  # by the id of the run

@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.cluster import clean_environment
 from tests.support.ports import ports_in_a_row
+from tests.support.quiet.plugin import Quiet
 from tests.support.waiting import wait_for
 
 READY = "ready to serve client requests"
@@ -24,7 +25,7 @@ def command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "kvstore", "local", *arguments]
 
 
-def test_tour_runs_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
+def test_tour_runs_without_a_terminal_and_exits_0(tmp_path: Path, quiet: Quiet) -> None:
     result = subprocess.run(
         command("--tour", f"--base-port={ports_in_a_row(6)}", f"--data-dir={tmp_path}"),
         capture_output=True,
@@ -32,7 +33,7 @@ def test_tour_runs_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
         timeout=110,
         check=False,
         stdin=subprocess.DEVNULL,
-        env=clean_environment(),
+        env=clean_environment() | quiet.environment,
     )
     assert result.returncode == 0, result.stdout + result.stderr
     for text in ("put greeting hello", "hello, watcher", "kill -9", "new leader", "survived", "That was the tour."):
@@ -44,6 +45,7 @@ def test_tour_runs_without_a_terminal_and_exits_0(tmp_path: Path) -> None:
         connections = [line for line in lines if "raft.transport" in line]
         assert connections
         assert not [line for line in connections if '"level": "info"' not in line]
+    quiet.read_output(result.stdout)
 
 
 def test_member_that_dies_is_reported_and_not_restarted_and_its_data_is_kept(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Tests the broker and the result backend for Celery against real members. tests/compat/celery has the long runs."""
 
 import asyncio
+import os
 import pickle
 import re
 import subprocess
@@ -83,12 +84,6 @@ class Receiver:
 
 def states(client):
     return {task.name: task.state for task in client.tasks.find_all()}
-
-
-def test_example_project_passes_its_test(kvstore):
-    # Celery's test worker changes the logging and the current app of its process.
-    program = f"import test_orders; test_orders.test_bill('{kvstore}')"
-    subprocess.run([sys.executable, "-c", program], cwd=ROOT / "examples/celery", check=True)
 
 
 @pytest.mark.parametrize(
@@ -373,10 +368,10 @@ def test_pickled_result_keeps_its_cluster_under_another_app(monkeypatch, has_bac
     assert pickle.loads(pickle.dumps(app.AsyncResult("job"))).backend.url == app.backend.url
 
 
-def test_settings_of_the_guide_can_be_printed_in_a_new_process():
+def test_settings_of_the_guide_can_be_printed_in_a_new_process(quiet):
     settings = re.findall(r"```py\n(.*?)```", (ROOT / "docs/guides/celery.md").read_text(), re.DOTALL)[0]
     program = f"{settings}import celery; celery.Celery(config_source='__main__').conf.humanize()"
-    subprocess.run([sys.executable, "-c", program], check=True)
+    subprocess.run([sys.executable, "-c", program], env=os.environ | quiet.environment, check=True)
 
 
 def test_timeout_applies_to_the_first_read_of_a_result(app, monkeypatch):

@@ -1,9 +1,7 @@
 """Tests the storage backend for the `limits` library against a real member."""
 
 import asyncio
-import importlib
 import os
-from pathlib import Path
 
 import limits
 import pytest
@@ -14,18 +12,11 @@ from kvstore.client import Client, SyncClient
 from kvstore.contrib.limits import AsyncKvstoreStorage
 from tests.support.waiting import until
 
-EXAMPLE = Path(__file__).parents[3] / "examples/limits"
 STRATEGIES = pytest.mark.parametrize("strategy", ["fixed-window", "moving-window", "sliding-window-counter"])
 
 
 def limiter(strategy, address, query=""):
     return limits.aio.strategies.STRATEGIES[strategy](storage_from_string(f"async+kvstore://{address}{query}"))
-
-
-@pytest.mark.slow
-def test_example_project_passes_its_test(kvstore, monkeypatch):
-    monkeypatch.syspath_prepend(EXAMPLE)
-    importlib.import_module("test_search").test_two_servers_share_the_limit_of_each_visitor(kvstore)
 
 
 @pytest.mark.slow

@@ -5,10 +5,7 @@ import itertools
 import operator
 import os
 import pickle
-import subprocess
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Annotated, TypedDict
 from uuid import uuid4
 
@@ -38,12 +35,11 @@ from kvstore.client.errors import (
 )
 from kvstore.contrib import keyvalue
 from kvstore.contrib.langgraph import KvstoreSaver, KvstoreStore, records
-from tests.support.cluster import Cluster, clean_environment
+from tests.support.cluster import Cluster
 from tests.support.waiting import until, wait_for
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[3]
 REQUEST_BYTES, TXN_OPS = 16_384, 24
 LARGE = 5 * REQUEST_BYTES
 TEXTS = ["", "%", "%25", "/", "a", "a/", "a/b", "a%2Fb", "a\0", "ä😀", "\ud800", "\U0010ffff"]
@@ -516,17 +512,3 @@ async def test_errors_are_instances_of_both_the_librarys_and_the_clients_classes
             copy = pickle.loads(pickle.dumps(raised.value))
             assert isinstance(copy, ours)
             assert str(copy) == str(raised.value) != ""
-
-
-def test_example_projects_pass_their_tests() -> None:
-    plugins = ["-p", "kvstore.testing.plugin", "-p", "no:cacheprovider"]
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "pytest", *plugins, "-c", os.devnull, "--rootdir=.", "langgraph", "keyvalue"],
-        cwd=ROOT / "examples",
-        env={**clean_environment(), "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 passed" in done.stdout
