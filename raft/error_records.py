@@ -1,7 +1,7 @@
 """Records an exception as JSON, and restores it in another process.
 
-kvstore's workflows use this file through a symbolic link, because the client's distribution has no `raft`. It must
-therefore import only the standard library.
+This file is in both raft/ and kvstore/tasks/workflows/, because the client package has no `raft`, and `raft` must not
+import kvstore. A test keeps the two copies equal, so they may import only the standard library.
 """
 
 import json

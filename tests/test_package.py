@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 import tomllib
 import zipfile
 from pathlib import Path
@@ -9,13 +10,18 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.installs import ROOT, UV, installed, run, wheel
+from tests.support.installs import ROOT, UV, environment, installed, run, wheel
 from tests.support.sources import Source, imports
 
 CLIENT = ROOT / "deploy" / "client"
-PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery", "kvstore.contrib")
+PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery", "kvstore.contrib", "kvstore.__main__")
 # Imports that run only when a server, or its options, are created.
-ONLY_FOR_SERVERS = {"kvstore.rpc": "kvstore.rpc.server", "kvstore.rpc.options": "kvstore.common.memory_budget"}
+ONLY_FOR_SERVERS = {
+    "kvstore.rpc": "kvstore.rpc.server",
+    "kvstore.rpc.options": "kvstore.common.memory_budget",
+    "kvstore.cli.main": ("kvstore.cli.commands", "kvstore.cli.serve", "kvstore.settings"),
+    "kvstore.cli.options": "kvstore.settings",
+}
 OLDEST = ("--resolution", "lowest-direct", "--only-binary", ":all:")
 USE = """
 import asyncio, sys
@@ -29,10 +35,23 @@ async def main():
 
 asyncio.run(main())
 """
+TASKS = """
+from kvstore.tasks import App
+
+app = App({endpoint!r})
+
+@app.task(isolated=True)
+def greet():
+    print("hello from a child process")
+
+async def submit():
+    async with app:
+        await app.submit(greet)
+"""
 IMPORT_ALL = """
 import importlib, pkgutil, kvstore
 for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
-    if not module.name.startswith("kvstore.contrib."):  # these need their extras
+    if not module.name.startswith(("kvstore.contrib.", "kvstore.cli.", "kvstore.__main__")):  # these need extras
         importlib.import_module(module.name)
 """
 
@@ -60,6 +79,22 @@ def test_client_distribution_works_without_the_server_package(
             assert run(*python, "-c", USE, cluster.members[0].target, folder=tmp_path) == "green\n"
     found = json.loads(run(UV, "pip", "list", "--format=json", "--python", programs.parent, folder=tmp_path))
     assert len(found) <= 10
+
+    done = subprocess.run([programs / "kvstore"], env=environment(), capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "kvstore-raft-client[worker]" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_client_distribution_built_from_a_checkout_runs_a_worker(tmp_path: Path, cluster: Cluster) -> None:
+    package = wheel(CLIENT, tmp_path, from_sdist=False)
+    programs = installed(tmp_path, *OLDEST, f"{package}[worker]")
+    (tmp_path / "jobs.py").write_text(TASKS.format(endpoint=cluster.members[0].target))
+    with cluster:
+        run(programs / "python", "-c", "import asyncio, jobs; asyncio.run(jobs.submit())", folder=tmp_path)
+        output = run(programs / "kvstore", "worker", "jobs:app", "--until-empty", folder=tmp_path)
+    assert "hello from a child process" in output
 
 
 @pytest.mark.slow
@@ -109,7 +144,7 @@ def test_the_client_wheel_holds_exactly_what_the_client_imports(client_wheel: Pa
     code = {name for name in files if name.endswith(".py")}
     assert {module_of(name) for name in code} == client_modules()
     assert files - code == {"kvstore/py.typed"} | {f"{name}i" for name in code if "_pb2" in name}
-    assert not [name for name in files if re.search("/(server|http2|state)/|embedded|__main__|memory_budget", name)]
+    assert not [name for name in files if re.search("/(server|http2|state)/|embedded|memory_budget", name)]
 
 
 def test_client_dependencies_are_a_subset_of_the_full_distributions() -> None:
@@ -121,3 +156,23 @@ def test_client_dependencies_are_a_subset_of_the_full_distributions() -> None:
         for folder in (ROOT, CLIENT)
     )
     assert client < whole
+
+
+def test_both_distributions_install_the_same_command() -> None:
+    server = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    client = tomllib.loads((CLIENT / "pyproject.toml").read_text())["project"]
+    assert client["scripts"].items() <= server["scripts"].items()
+
+
+@pytest.mark.slow
+def test_repository_has_no_symbolic_links() -> None:
+    files = run("git", "ls-files", folder=ROOT).splitlines()
+    assert [file for file in files if (ROOT / file).is_symlink()] == []
+
+
+@pytest.mark.parametrize(
+    ("original", "copy"),
+    [("LICENSE", "deploy/client/LICENSE"), ("raft/error_records.py", "kvstore/tasks/workflows/error_records.py")],
+)
+def test_copy_equals_its_original(original: str, copy: str) -> None:
+    assert (ROOT / copy).read_text() == (ROOT / original).read_text(), f"change {original}, and copy it to {copy}"

@@ -21,7 +21,7 @@ def copy_checkout(to: Path) -> None:
     listed = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, text=True)
     for file in listed.splitlines():
         (to / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / file, to / file, follow_symlinks=False)
+        shutil.copy(ROOT / file, to / file)
 
 
 def main(folder: str = "dist") -> None:

@@ -1,17 +1,34 @@
-"""Leave the server's modules out of the packages that the client shares with it.
+"""Builds the client package from the repository's sources, without the server's modules.
 
 tests/test_package.py checks that the wheel holds exactly the modules that the client imports.
 """
 
+import shutil
 from pathlib import Path
 
-from setuptools import setup
+from setuptools import find_packages, setup
 from setuptools.command.build_py import build_py
+from setuptools.command.sdist import sdist
 
+REPOSITORY = Path("../..")
+IS_SDIST = Path("PKG-INFO").exists()
+SOURCE_ROOT = Path() if IS_SDIST else REPOSITORY
+
+WHOLE_PACKAGES = [
+    "kvstore.client*",
+    "kvstore.common.codec",
+    "kvstore.contrib*",
+    "kvstore.rpc.client",
+    "kvstore.rpc.wire",
+    "kvstore.tasks*",
+]
+# The client's part of the packages that it shares with the server.
 CLIENT_MODULES = {
-    "kvstore": "discovery errors version",
-    "kvstore.common": "client_urls descriptors durations idempotency key_ranges levels offsets redaction reserved "
-    "sizes task_rules topics transactions urls",
+    "kvstore": "__main__ discovery errors version",
+    "kvstore.cli": "client_commands help main options process replay worker worker_log worker_process worker_tasks",
+    "kvstore.common": "client_urls descriptors durations event_loop hangups idempotency key_ranges levels offsets "
+    "redaction reserved sizes task_rules topics transactions urls",
+    "kvstore.member": "logs",
     "kvstore.pb": "auth_pb2 command_pb2 history_pb2 history_pb2_grpc keys_pb2 keys_pb2_grpc "
     "kv_pb2 peer_pb2 peer_pb2_grpc rpc_pb2 "
     "quota_pb2 quota_pb2_grpc rpc_pb2_grpc tasks_pb2 tasks_pb2_grpc",
@@ -33,4 +50,22 @@ class BuildClient(build_py):
         return [file for file in super().find_data_files(package, src_dir) if is_included(package, file)]
 
 
-setup(cmdclass={"build_py": BuildClient})
+class SelfContainedSdist(sdist):
+    """Puts the sources beside setup.py. setuptools would copy them to their relative paths, outside the archive."""
+
+    def make_release_tree(self, base_dir, files):
+        sources = {file for file in files if Path(file).is_relative_to(REPOSITORY)}
+        own_files = [file for file in files if file not in sources]
+        super().make_release_tree(base_dir, own_files)
+
+        for source in sources:
+            target = base_dir / Path(source).relative_to(REPOSITORY)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(source, target)
+
+
+setup(
+    packages=find_packages(SOURCE_ROOT, include=[*WHOLE_PACKAGES, *CLIENT_MODULES]),
+    package_dir={"kvstore": (SOURCE_ROOT / "kvstore").as_posix()},
+    cmdclass={"build_py": BuildClient, "sdist": SelfContainedSdist},
+)

@@ -2,15 +2,17 @@
 
 typer and rich would account for a quarter of an idle member's memory. So if all flags of `kvstore serve` are known, the
 member starts without importing them. Everything else, including help and unknown flags, is handled by commands.py.
+
+The client package has the same entry point, so this module imports the server's modules only on demand.
 """
 
 import os
 import sys
+from importlib.util import find_spec
 from typing import Final
 
 from kvstore.cli.process import end
 from kvstore.common import hangups
-from kvstore.settings.flags import SETTINGS
 
 # GRPC_VERBOSITY: keeps grpc from also logging to stderr each error that it raises.
 #
@@ -20,6 +22,10 @@ GRPC_ENVIRONMENT: Final = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT":
 
 def main() -> None:
     os.environ.update(GRPC_ENVIRONMENT | os.environ)
+    if find_spec("kvstore.cli.commands") is None:
+        _run_client_command()
+        return
+
     arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
         hangups.hold()
@@ -34,8 +40,18 @@ def main() -> None:
     app(prog_name="kvstore", args=arguments)
 
 
+def _run_client_command() -> None:
+    if find_spec("typer") is None:
+        sys.exit('kvstore: this command needs the extra "worker". Install kvstore-raft-client[worker].')
+    from kvstore.cli.client_commands import app
+
+    app(prog_name="kvstore")
+
+
 def as_ours(argument: str) -> str:
     """Normalize a Go-style flag: -name=x becomes --name=x, and --pre-vote becomes --pre-vote=true."""
+    from kvstore.settings.flags import SETTINGS
+
     if not argument.startswith("-"):
         return argument
     flag, equals, _ = argument.lstrip("-").partition("=")
@@ -49,6 +65,8 @@ def as_ours(argument: str) -> str:
 
 def known_flags(arguments: list[str]) -> dict[str, str] | None:
     """Return the flags by name, or None if an argument is not a known flag or lacks a value."""
+    from kvstore.settings.flags import SETTINGS
+
     flags = {}
     rest = iter(arguments)
     for argument in rest:

@@ -1,16 +1,18 @@
 """Helpers that build typer options: for settings, for durations and for --version."""
 
 from inspect import Parameter
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from kvstore.common.durations import parse_seconds
-from kvstore.settings.values import Setting
 from kvstore.version import VERSION, is_compiled
 
+if TYPE_CHECKING:
+    from kvstore.settings.values import Setting  # not part of the client package
 
-def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
+
+def option(setting: "Setting", *more_names: str, of: type = str) -> Parameter:
     """Build the typer option for a setting.
 
     An omitted option is None, so that the environment or a file can supply the value.

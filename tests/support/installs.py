@@ -29,15 +29,17 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in clean_environment().items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
 
 
-def wheel(project: Path, folder: Path) -> Path:
-    """Build a project's wheel from its sdist, and return the wheel's path."""
+def wheel(project: Path, folder: Path, *, from_sdist: bool = True) -> Path:
+    """Build a project's wheel, and return the wheel's path."""
     source = folder / "source"  # build from a copy, because a build leaves files in the source tree
     for name in ("kvstore", "raft", "deploy"):
-        shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    here = ("--no-build-isolation", "--python", sys.executable)  # use the setuptools that make has installed
-    run(UV, "build", "--quiet", *here, source / project.relative_to(ROOT), "-o", folder / "dist", folder=folder)
+    options = ["--no-build-isolation", "--python", sys.executable]  # use the setuptools that make has installed
+    if not from_sdist:
+        options.append("--wheel")
+    run(UV, "build", "--quiet", *options, source / project.relative_to(ROOT), "-o", folder / "dist", folder=folder)
     [found] = (folder / "dist").glob("*.whl")
     return found
 
