@@ -20,6 +20,7 @@ REFUSED_MAX: Final = 512  # cached refusals; few, because anybody can fill this 
 KEYS_MAX: Final = 100
 RSA_BITS_MIN: Final = 2048
 UNKNOWN_KEY: Final = token_refused("its signing key is not among the issuer's keys")
+OTHER_ISSUER: Final = token_refused("its issuer is not that of --oidc-issuer-url")
 _SIGNED: Final = jwt.PyJWS()
 _MALFORMED: Final = (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError)
 
@@ -29,6 +30,7 @@ class Verified(NamedTuple):
     begins: float  # the token is valid from `begins` until `ends`, in seconds since 1970, with the allowed clock skew
     ends: float
     key: str  # the JSON of the key that signed it
+    issuer: str
 
 
 class _Key(NamedTuple):
@@ -60,6 +62,9 @@ class OidcTokens:
             self._keys = keys
             self._verified = {}
             self._refused = {}
+
+    def has_verified(self, token: str) -> bool:
+        return token in self._verified
 
     def verdict(self, token: str) -> Verified | KvError | None:
         """Verify all but the token's times. Return None for another kind of token, such as a member's own."""
@@ -101,7 +106,7 @@ class OidcTokens:
         if claims.get("iss") != self._options.issuer:
             if "revision" in claims:  # only a member's own tokens have this claim
                 return None
-            return token_refused("its issuer is not that of --oidc-issuer-url")
+            return OTHER_ISSUER
 
         return self._verify_signature(token, parts["header"], claims)
 
@@ -142,10 +147,23 @@ class OidcTokens:
         name = claims.get(options.claim)
         if not isinstance(name, str) or not name or not name.isprintable():
             return token_refused(f"its claim {options.claim} is missing, or is not printable text")
-        # Some issuers let users enter any address. Some write the flag as a string.
-        if options.claim == "email" and claims.get("email_verified") not in (True, "true"):
-            return token_refused("its claim email_verified is not true")
-        return Verified(options.prefix + name, begins - options.skew, ends + options.skew, key.text)
+        if options.claim == "email":
+            refusal = self._refuse_unverified_email(claims)
+            if refusal is not None:
+                return refusal
+        return Verified(options.prefix + name, begins - options.skew, ends + options.skew, key.text, options.issuer)
+
+    def _refuse_unverified_email(self, claims: dict[str, Any]) -> KvError | None:
+        """Some issuers let users enter any address, so only the operator knows whether the claim may be missing."""
+        if claims.get("email_verified") in (True, "true"):  # some issuers write a string
+            return None
+        reason = "its claim email_verified is not true"
+        if "email_verified" in claims:
+            return token_refused(reason)
+        if self._options.requires_email_verified:
+            setting = f"--{self._options.flag_prefix}-require-email-verified=false"
+            return token_refused(f"{reason} but missing; if users cannot choose their address, set {setting}")
+        return None
 
 
 def _make_room(cache: dict[str, Any], size_max: int) -> None:

@@ -32,15 +32,22 @@ class OidcOptions(NamedTuple):
     ca_file: Path | None = None
     token_file: Path | None = None
     header: str = ""  # the HTTP header in which a proxy passes the token, in lower case
+    requires_email_verified: bool = True  # if not, a token may lack that claim
+    flag_prefix: str = "oidc"  # begins the names of this issuer's settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthSettings:
     jwt: JwtOptions | None = None  # None if the member uses simple tokens
     oidc: OidcOptions | None = None
+    second_oidc: OidcOptions | None = None
     token_ttl: int = 300  # a simple token expires after this many seconds without use
     bcrypt_cost: int = 10
     by_certificate: bool = False  # whether the common name of a client's certificate is taken as its user name
+
+    @property
+    def issuers(self) -> list[OidcOptions]:
+        return [options for options in (self.oidc, self.second_oidc) if options is not None]
 
 
 def parse_auth_token(text: str) -> JwtOptions | None:

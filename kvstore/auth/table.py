@@ -177,6 +177,15 @@ class AuthTable:
         ranges = allowed.either if or_writable else allowed.read
         return ranges.within(low, high)
 
+    def writable(self, name: str) -> list[Interval]:
+        """Return the ranges that the user may write, in order."""
+        if not self.enabled or self.is_root(name):
+            return [(b"\0", None)]
+        allowed = self._allowed_of(name)
+        if allowed is None:
+            return []
+        return allowed.write.within(b"\0", None)
+
     def may_only_read_some(self, name: str, low: bytes, high: bytes) -> bool:
         """Whether the user may read a key of [low, high) without being allowed to write it."""
         allowed = self._allowed_of(name)

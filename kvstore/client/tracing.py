@@ -82,9 +82,18 @@ def set_error(span: Span, error: BaseException | str, kind: str = "_OTHER") -> N
 
     if isinstance(error, BaseException):
         span.record_exception(error)
-        kind = error = type(error).__qualname__
+        kind = _error_type(error)
+        error = type(error).__qualname__
     span.set_attribute("error.type", kind)
     span.set_status(StatusCode.ERROR, error)
+
+
+def _error_type(error: BaseException) -> str:
+    """Return the fully qualified name of the error's class, as OpenTelemetry has it in `exception.type`."""
+    error_class = type(error)
+    if error_class.__module__ == "builtins":
+        return error_class.__qualname__
+    return f"{error_class.__module__}.{error_class.__qualname__}"
 
 
 def _attributes(operation: str, destination: str) -> dict[str, Any]:
@@ -216,13 +225,19 @@ def _add_to_message(put: AnyPut, headers: dict[str, str]) -> None:
 
 def step(name: str, number: int) -> AbstractContextManager[object]:
     """Return the span of one try of a workflow's step."""
-    active_tracer = tracer()
-    if active_tracer is None:
+    if tracer() is None:
         return UNTRACED
-    span: AbstractContextManager[object] = active_tracer.start_as_current_span(
-        f"step {name}", attributes={"kvstore.attempt": number}
-    )
-    return span
+    return _step(name, number)
+
+
+@contextmanager
+def _step(name: str, number: int) -> Iterator[None]:
+    with tracer().start_as_current_span(f"step {name}", attributes={"kvstore.attempt": number}) as span:
+        try:
+            yield
+        except Exception as error:
+            span.set_attribute("error.type", _error_type(error))
+            raise
 
 
 # Consumers

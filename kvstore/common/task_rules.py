@@ -148,6 +148,12 @@ def qualified(queue: str, id_: str) -> str:
     return f"{QUALIFIED_ID}{blake2b(queue.encode(), digest_size=8).hexdigest()}/{id_}"
 
 
+def qualifier_of(id_: str) -> str:
+    """Return what `qualified` has put before the requested id, or "" for any other id, such as a failure handler's."""
+    match = re.match(QUALIFIED_ID + "[0-9a-f]{16}/", id_)
+    return match[0] if match else ""
+
+
 def message_prefixes(subscription: str) -> tuple[str, str]:
     """Return the prefixes of a subscription's message ids: the usual one, and the one used after an id clash."""
     own = f"{subscription}/"

@@ -54,8 +54,9 @@ class Handovers:
         pages = Pages(server, local.counts)
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max)
+        with_ui = config.enable_ui and config.enable_grpc_gateway  # the web UI needs /v3/
         access = Access(
-            make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # the web UI needs /v3/
+            make_app(pages, with_ui=with_ui, with_metrics=config.enable_client_metrics),
             gateway if config.enable_grpc_gateway else None,
             hosts=config.host_whitelist,
             origins=config.cors,
@@ -94,10 +95,14 @@ class Pages:
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
 
-def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False) -> Starlette:
+def make_app(
+    pages: Pages, *, metrics_only: bool = False, with_ui: bool = False, with_metrics: bool = True
+) -> Starlette:
     """Build the application. With `metrics_only`, for --listen-metrics-urls, it serves only metrics and health."""
     gzip = Middleware(GZipMiddleware, compresslevel=1)  # compresses 170 KB to 15 KB
-    routes = [*pages.health.routes(), Route("/metrics", pages.expose, middleware=[gzip])]
+    routes = [*pages.health.routes()]
+    if with_metrics:
+        routes.append(Route("/metrics", pages.expose, middleware=[gzip]))
     if not metrics_only:
         routes += [Route("/version", pages.version), Route("/debug/vars", pages.variables)]
     for route in routes:

@@ -334,11 +334,10 @@ async def _check_front(config: ServerConfig) -> str:
 
 def _auth_problem(config: ServerConfig) -> str:
     """Return the reason why the files of --auth-token or --oidc-* cannot be used, or "" if they can."""
-    oidc = config.auth.oidc
-    if oidc is not None:
+    for oidc in config.auth.issuers:
         for path in (oidc.ca_file, oidc.token_file):
             if path is not None and not os.access(path, os.R_OK):
-                return f"--oidc-issuer-url: {path} cannot be read"
+                return f"--{oidc.flag_prefix}-issuer-url: {path} cannot be read"
 
     try:
         jwt_tokens(config.auth.jwt)

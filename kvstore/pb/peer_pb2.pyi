@@ -1603,8 +1603,12 @@ class AccessResponse(_message.Message):
     WORKERS_NEED_WRITE_FIELD_NUMBER: _builtins.int
     QUEUE_READERS_FIELD_NUMBER: _builtins.int
     READABLE_FIELD_NUMBER: _builtins.int
+    WRITABLE_FIELD_NUMBER: _builtins.int
+    IS_RESTRICTED_FIELD_NUMBER: _builtins.int
     workers_need_write: _builtins.bool
     """As in AccessSettings."""
+    is_restricted: _builtins.bool
+    """Authentication is on, and the caller lacks the role root."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1615,6 +1619,10 @@ class AccessResponse(_message.Message):
     def readable(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadableRange]:
         """The keys that the caller may read, in order."""
 
+    @_builtins.property
+    def writable(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadableRange]:
+        """The keys that the caller may write, in order."""
+
     def __init__(
         self,
         *,
@@ -1622,10 +1630,12 @@ class AccessResponse(_message.Message):
         workers_need_write: _builtins.bool = ...,
         queue_readers: _abc.Iterable[_builtins.str] | None = ...,
         readable: _abc.Iterable[Global___ReadableRange] | None = ...,
+        writable: _abc.Iterable[Global___ReadableRange] | None = ...,
+        is_restricted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "queue_readers", b"queue_readers", "readable", b"readable", "workers_need_write", b"workers_need_write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "is_restricted", b"is_restricted", "queue_readers", b"queue_readers", "readable", b"readable", "workers_need_write", b"workers_need_write", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1670,7 +1670,7 @@ class TaskListRequest(_message.Message):
     limit: _builtins.int
     """Maximum number of tasks, capped at 1,000. 0: 100."""
     prefix: _builtins.str
-    """Only tasks whose ids have this prefix."""
+    """Only tasks whose ids have this prefix, as submitted or as stored."""
     newest_first: _builtins.bool
     """Order by the time of submission, newest first, instead of by id. Of a subscription's messages, such a list has only
     the dead letters. An index serves all filters except `prefix` and `text`. Each of the next fields implies this one.

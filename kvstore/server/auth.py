@@ -49,7 +49,7 @@ from raft.errors import Stopped
 if TYPE_CHECKING:
     from kvstore.auth.jwt import JwtTokens
     from kvstore.auth.oidc import Verified
-    from kvstore.server.issuer import Issuer
+    from kvstore.server.issuer import Issuers
 
 log = structlog.get_logger(__name__)
 
@@ -90,11 +90,11 @@ class Auth:
         self._by_certificate = settings.by_certificate
         self._jwt = jwt_tokens(settings.jwt)
         self._jwt_options = settings.jwt
-        self._issuer: Issuer | None = None
+        self._issuers: Issuers | None = None
         if settings.oidc is not None:
             from kvstore.server import issuer  # imported late, since it loads the cryptography package
 
-            self._issuer = issuer.Issuer(settings.oidc, replica.config.data_dir)
+            self._issuers = issuer.Issuers(settings.issuers, replica.config.data_dir)
         self._expiring: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
         self._simple = SimpleTokens(settings.token_ttl)
         self.passwords = Passwords(settings.bcrypt_cost)
@@ -145,9 +145,10 @@ class Auth:
 
     def signed_name(self, caller: Caller) -> str:
         """Return the user that the issuer has signed in the caller's token, even if `identify` refuses it, or ""."""
-        if self._issuer is None:
+        if self._issuers is None:
             return ""
-        verdict = self._issuer.tokens.verdict(_token(caller))
+        token = _token(caller)
+        verdict = self._issuers.of(token).tokens.verdict(token)
         if verdict is None or isinstance(verdict, KvError):
             return ""
         return verdict.user
@@ -194,9 +195,9 @@ class Auth:
         return Identity(user, table.revision)
 
     def _verify_oidc_token(self, token: str) -> "Verified | None":
-        if self._issuer is None:
+        if self._issuers is None:
             return None
-        return self._issuer.verified(token, self._replica.agreed_time() / 1e9)
+        return self._issuers.of(token).verified(token, self._replica.agreed_time() / 1e9)
 
     def end_with_token(self, login: "Login", caller: Caller) -> None:
         """If the caller has an OIDC token, end the login with it. Expiry is an issuer's only way to revoke access."""
@@ -211,7 +212,7 @@ class Auth:
         token = _token(caller)
         if not token or token in self._simple.remembered:
             return False
-        if self._issuer is not None and self._issuer.lacks_key(token):
+        if self._issuers is not None and self._issuers.of(token).lacks_key(token):
             return True
         return self._index_of(caller) > self._store.applied_index
 
@@ -231,8 +232,9 @@ class Auth:
             return
         self._waiting += 1
         try:
-            if self._issuer is not None and self._issuer.lacks_key(_token(caller)):
-                await self._issuer.refreshed()
+            token = _token(caller)
+            if self._issuers is not None and self._issuers.of(token).lacks_key(token):
+                await self._issuers.of(token).refreshed()
                 return
             async with asyncio.timeout(TOKEN_WAIT_SECONDS):
                 await self._replica.node.wait_applied(self._index_of(caller))
@@ -359,9 +361,10 @@ class Auth:
     def start(self, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         if self._jwt_options is not None:
             spawn(self._follow_key_files(self._jwt_options))
-        if self._issuer is not None:
-            spawn(self._issuer.run())
-            spawn(self._end_expired_logins(self._issuer))
+        if self._issuers is not None:
+            for issuer in self._issuers.by_url.values():
+                spawn(issuer.run())
+            spawn(self._end_expired_logins(self._issuers))
 
     async def _follow_key_files(self, options: JwtOptions) -> None:
         from kvstore.auth.jwt import JwtTokens, read_key_files
@@ -379,15 +382,15 @@ class Auth:
                     log.warning("new keys of --auth-token cannot be used; keeping the previous ones", reason=str(error))
                 problem = str(error)
 
-    async def _end_expired_logins(self, issuer: "Issuer") -> None:
+    async def _end_expired_logins(self, issuers: "Issuers") -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            if self._end_logins(issuer, self._replica.agreed_time() / 1e9) and self.is_on:
+            if self._end_logins(issuers, self._replica.agreed_time() / 1e9) and self.is_on:
                 for changed in self.on_change:
                     changed()
 
-    def _end_logins(self, issuer: "Issuer", now: float) -> bool:
-        ended = [login for login, token in self._expiring.items() if issuer.tokens.refusal(token, now) is not None]
+    def _end_logins(self, issuers: "Issuers", now: float) -> bool:
+        ended = [login for login, token in self._expiring.items() if not issuers.is_valid(token, now)]
         for login in ended:
             login.has_ended = True
             del self._expiring[login]

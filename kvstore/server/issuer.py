@@ -15,7 +15,7 @@ from urllib import request
 
 import structlog
 
-from kvstore.auth.oidc import UNKNOWN_KEY, OidcTokens, Verified
+from kvstore.auth.oidc import OTHER_ISSUER, UNKNOWN_KEY, OidcTokens, Verified
 from kvstore.auth.settings import OidcOptions
 from kvstore.common.fsync import replace_durably
 from kvstore.errors import NOT_APPLIED, Code, KvError
@@ -24,7 +24,6 @@ from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 log = structlog.get_logger(__name__)
 
-KEYS_FILE: Final = "oidc-keys.json"
 REFRESH_SECONDS: Final = 300.0  # so a key that the issuer has withdrawn is accepted for at most this long
 RETRY_SECONDS: Final = 10.0
 PAUSE_SECONDS: Final = 2.0  # between two fetches, however many tokens name unknown keys
@@ -47,12 +46,12 @@ class Issuer:
     def __init__(self, options: OidcOptions, data_dir: Path) -> None:
         self.tokens = OidcTokens(options)
         self._options = options
-        self._path = data_dir / KEYS_FILE
+        self._path = data_dir / f"{options.flag_prefix}-keys.json"
         self._fetch_requested = asyncio.Event()
         self._next_fetch = asyncio.Event()  # set at the end of the next fetch that begins
         self._is_fetching = False
         self._problem = ""  # why the last fetch failed
-        self._saved: Any = None  # the content of KEYS_FILE
+        self._saved: Any = None  # the content of the file at `_path`
         self._load_saved_keys()
 
     def _load_saved_keys(self) -> None:
@@ -115,11 +114,38 @@ class Issuer:
             if saved != self._saved or last_problem:
                 await asyncio.to_thread(replace_durably, self._path, json.dumps(saved))
                 self._saved = saved
-                log.info("fetched the keys of the OIDC issuer", keys=len(saved["keys"]))
+                log.info("fetched the keys of the OIDC issuer", issuer=self._options.issuer, keys=len(saved["keys"]))
         except _FAILURES as error:
             self._problem = str(error) or "the issuer did not respond in time"
             if self._problem != last_problem:
-                log.warning("cannot refresh the keys of the OIDC issuer; keeping the known ones", reason=self._problem)
+                log.warning(
+                    "cannot refresh the keys of the OIDC issuer; keeping the known ones",
+                    issuer=self._options.issuer,
+                    reason=self._problem,
+                )
+
+
+@final
+class Issuers:
+    """A member's issuers. Each has its own keys, and verifies only the tokens whose claim iss names it."""
+
+    def __init__(self, settings: list[OidcOptions], data_dir: Path) -> None:
+        self.by_url = {options.issuer: Issuer(options, data_dir) for options in settings}
+        self._first = self.by_url[settings[0].issuer]
+
+    def of(self, token: str) -> Issuer:
+        """Return the issuer that a token names, or else the first one, which will not accept it."""
+        for issuer in self.by_url.values():
+            if issuer.tokens.has_verified(token):  # spares the other issuer from parsing the token again
+                return issuer
+        for issuer in self.by_url.values():
+            verdict = issuer.tokens.verdict(token)
+            if verdict is not None and verdict is not OTHER_ISSUER:
+                return issuer
+        return self._first
+
+    def is_valid(self, token: Verified, now: float) -> bool:
+        return self.by_url[token.issuer].tokens.refusal(token, now) is None
 
 
 def _fetch_keys(options: OidcOptions) -> Any:
@@ -158,10 +184,15 @@ def _download(options: OidcOptions, url: str) -> bytes:
             raise ValueError(f"{options.token_file} must hold one line")
         headers["Authorization"] = f"Bearer {token}"
 
+    # As on a member's ports, a CA needs no keyUsage. `client_context` would also refuse a CA file that has only an
+    # intermediate CA, on which existing configurations may rely from Python 3.13 on.
+    context = ssl.create_default_context(cafile=options.ca_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
     # This opener follows no redirects, which could take the bearer token elsewhere.
     opener = request.OpenerDirector()
     opener.add_handler(request.ProxyHandler())
-    opener.add_handler(request.HTTPSHandler(context=ssl.create_default_context(cafile=options.ca_file)))
+    opener.add_handler(request.HTTPSHandler(context=context))
     with opener.open(request.Request(url, headers=headers), timeout=FETCH_SECONDS) as response:
         if response.status != 200:
             raise ValueError(f"HTTP status {response.status}")

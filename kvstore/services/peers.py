@@ -117,7 +117,10 @@ class PeersService(PeersServicer):
         response = pb.AccessResponse(header=self._server.header_message(0), workers_need_write=table.workers_need_write)
         for low, high in table.readable(who.user, b"\0", None):
             response.readable.add(key=low, range_end=high or b"\0")
-        if table.refuse_root(who) is None:
+        for low, high in table.writable(who.user):
+            response.writable.add(key=low, range_end=high or b"\0")
+        response.is_restricted = table.refuse_root(who) is not None
+        if not response.is_restricted:
             response.queue_readers.extend(await queue_readers(self._server))
         return response
 

@@ -23,7 +23,7 @@ from kvstore.settings.clustering import (
 )
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX
 from kvstore.settings.listeners import CLIENT_LISTENERS, PEER_LISTENERS, check_listeners, listen_urls
-from kvstore.settings.oidc import oidc_options
+from kvstore.settings.oidc import oidc_options, second_oidc_options
 from kvstore.settings.sources import merge_sources
 from kvstore.settings.tls import TlsFiles, tls_files
 from kvstore.settings.values import (
@@ -62,6 +62,7 @@ class ServerConfig:
     listen_metrics_urls: tuple[str, ...] = ()
     enable_grpc_gateway: bool = True  # serve the JSON API under /v3/
     enable_ui: bool = True  # serve the web UI under /ui/, which needs the JSON API
+    enable_client_metrics: bool = True  # serve /metrics on the client ports
     enable_grpc_reflection: bool = False
     cors: frozenset[str] = frozenset()  # origins whose web pages may use the HTTP API; "*" allows all
     host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
@@ -226,6 +227,7 @@ def _auth(values: Values) -> AuthSettings:
     return AuthSettings(
         jwt=jwt,
         oidc=oidc_options(values),
+        second_oidc=second_oidc_options(values),
         token_ttl=values.integer("auth-token-ttl", 1),
         bcrypt_cost=values.integer("bcrypt-cost", 4, 31),
         by_certificate=values.boolean("client-cert-auth"),
@@ -289,6 +291,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         listen_metrics_urls=listen_urls(values, "listen-metrics-urls"),
         enable_grpc_gateway=values.boolean("enable-grpc-gateway"),
         enable_ui=values.boolean("enable-ui"),
+        enable_client_metrics=values.boolean("enable-client-metrics"),
         enable_grpc_reflection=values.boolean("enable-grpc-reflection"),
         cors=frozenset(values.listed("cors")),
         host_whitelist=frozenset(values.listed("host-whitelist")),

@@ -67,6 +67,7 @@ _MEMBER: Final = [
     Setting("listen-client-http-urls", "urls", "", "Serve HTTP/1.1 on these URLs instead of on the gRPC port."),
     Setting("listen-metrics-urls", "urls", "", "Additional URLs that serve /metrics and the health checks."),
     Setting("enable-grpc-gateway", "bool", "true", "Serve the API as JSON over HTTP, under /v3/."),
+    Setting("enable-client-metrics", "bool", "true", "Serve /metrics on the client port, where it needs no login."),
     Setting("enable-ui", "bool", "true", "Serve the web UI at /ui. It requires the JSON API under /v3/."),
     Setting("enable-grpc-reflection", "bool", "false", "Let tools such as grpcurl list the services."),
     Setting(
@@ -353,11 +354,25 @@ _SIGN_ON: Final = [
     Setting("oidc-audience", "text", "", "Audiences, comma-separated, of which a token must name one. Required."),
     Setting("oidc-username-claim", "text", "sub", "The claim that names the user."),
     Setting("oidc-username-prefix", "text", "oidc:", "Precedes the claim in the user's name. It cannot be empty."),
+    Setting(
+        "oidc-require-email-verified",
+        "bool",
+        "true",
+        "If the claim email names the user, refuse a token that lacks email_verified.",
+    ),
     Setting("oidc-clock-skew", "duration", "30s", "How long a token is accepted before and after its validity."),
     Setting("oidc-jwks-url", "text", "", "URL of the issuer's keys. Default: that of its discovery document."),
     Setting("oidc-ca-file", "path", "", "CA certificates that verify the issuer (PEM). Default: the system's."),
     Setting("oidc-discovery-token-file", "path", "", "File with a bearer token for the requests to the issuer."),
     Setting("oidc-header", "text", "", "HTTP header in which a proxy passes the token, if it is not Authorization."),
+    Setting("oidc-second-issuer-url", "text", "", "Also accept the tokens of this issuer. Default: none."),
+    Setting("oidc-second-audience", "text", "", "The second issuer's --oidc-audience."),
+    Setting("oidc-second-username-claim", "text", "sub", "The second issuer's --oidc-username-claim."),
+    Setting("oidc-second-username-prefix", "text", "oidc2:", "The second issuer's --oidc-username-prefix."),
+    Setting("oidc-second-require-email-verified", "bool", "true", "The second issuer's --oidc-require-email-verified."),
+    Setting("oidc-second-jwks-url", "text", "", "The second issuer's --oidc-jwks-url."),
+    Setting("oidc-second-ca-file", "path", "", "The second issuer's --oidc-ca-file."),
+    Setting("oidc-second-discovery-token-file", "path", "", "The second issuer's --oidc-discovery-token-file."),
 ]
 
 _LIMITS: Final = [

@@ -7,35 +7,54 @@ from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import Values
 
 
-def oidc_options(values: Values) -> OidcOptions | None:
-    """Return None if no issuer is set. Raises SettingsError."""
-    if not values.text("oidc-issuer-url"):
+def oidc_options(values: Values, flag_prefix: str = "oidc") -> OidcOptions | None:
+    """Read the settings of one issuer. Return None if it is not set. Raises SettingsError."""
+    if not values.text(f"{flag_prefix}-issuer-url"):
         for flag, setting in SETTINGS.items():
-            if flag.startswith("oidc-") and values.text(flag) != setting.default:
-                raise values.error(flag, "also requires --oidc-issuer-url")
+            if flag.startswith(f"{flag_prefix}-") and values.text(flag) != setting.default:
+                raise values.error(flag, f"also requires --{flag_prefix}-issuer-url")
         return None
-    for flag in ("oidc-issuer-url", "oidc-jwks-url"):
+    for flag in (f"{flag_prefix}-issuer-url", f"{flag_prefix}-jwks-url"):
         if not re.fullmatch(r"(https://[^\s/@?#]+([/?][!-~]*)?)?", values.text(flag)):
             raise values.error(flag, "must have the form https://HOST/PATH")
-    for flag in ("oidc-audience", "oidc-username-claim"):
+    for flag in (f"{flag_prefix}-audience", f"{flag_prefix}-username-claim"):
         if not values.listed(flag):
-            raise values.error(flag, "is required with --oidc-issuer-url")
+            raise values.error(flag, f"is required with --{flag_prefix}-issuer-url")
     from kvstore.auth.table import ROOT  # imported lazily, because protobuf is slow to load
 
-    if ROOT.startswith(values.text("oidc-username-prefix")):
-        raise values.error("oidc-username-prefix", "would let a claim name root; use a prefix such as oidc:")
+    if ROOT.startswith(values.text(f"{flag_prefix}-username-prefix")):
+        raise values.error(f"{flag_prefix}-username-prefix", "would let a claim name root; use a prefix such as oidc:")
     if not re.fullmatch(r"[A-Za-z0-9_-]*", values.text("oidc-header")):
         raise values.error("oidc-header", "must be the name of an HTTP header")
     if "*" in values.listed("cors"):
         raise values.error("cors", "with single sign-on, * would let any web page act as its visitor; list the origins")
     return OidcOptions(
-        issuer=values.text("oidc-issuer-url"),
-        audiences=values.listed("oidc-audience"),
-        claim=values.text("oidc-username-claim"),
-        prefix=values.text("oidc-username-prefix"),
+        issuer=values.text(f"{flag_prefix}-issuer-url"),
+        audiences=values.listed(f"{flag_prefix}-audience"),
+        claim=values.text(f"{flag_prefix}-username-claim"),
+        prefix=values.text(f"{flag_prefix}-username-prefix"),
         skew=values.seconds("oidc-clock-skew"),
-        keys_url=values.text("oidc-jwks-url"),
-        ca_file=values.path("oidc-ca-file"),
-        token_file=values.path("oidc-discovery-token-file"),
+        keys_url=values.text(f"{flag_prefix}-jwks-url"),
+        ca_file=values.path(f"{flag_prefix}-ca-file"),
+        token_file=values.path(f"{flag_prefix}-discovery-token-file"),
         header=values.text("oidc-header").lower(),
+        requires_email_verified=values.boolean(f"{flag_prefix}-require-email-verified"),
+        flag_prefix=flag_prefix,
     )
+
+
+def second_oidc_options(values: Values) -> OidcOptions | None:
+    """Like `oidc_options`, for --oidc-second-*. No user name may be within the reach of both issuers."""
+    first = oidc_options(values)
+    second = oidc_options(values, "oidc-second")
+    if first is None or second is None:
+        return None
+
+    if second.issuer == first.issuer:
+        raise values.error("oidc-second-issuer-url", "must differ from --oidc-issuer-url")
+    if first.prefix.startswith(second.prefix) or second.prefix.startswith(first.prefix):
+        raise values.error(
+            "oidc-second-username-prefix",
+            f"overlaps with {first.prefix!r}, so both issuers could name one user; neither may begin with the other",
+        )
+    return second

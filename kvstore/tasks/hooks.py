@@ -66,17 +66,29 @@ class Hooks:
         self.outcome: list[Hook] = []
 
     def for_attempt(self) -> list[Hook]:
-        """Return the task hooks. If Sentry is loaded, the first keeps an attempt's user and tags from other tasks."""
-        scope = getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)
-        if scope is None:
+        """Return the task hooks, after those for Sentry."""
+        if "sentry_sdk" not in sys.modules:
             return self.task
-        return [lambda *_: scope(), *self.task]
+        return [*sentry_hooks(), *self.task]
 
     @property
     def modules(self) -> list[str]:
         """The modules that a child process imports to get its hooks."""
         names = [getattr(hook, "__module__", None) for hook in self.process + self.task]
         return [name for name in names if name]
+
+
+def sentry_hooks() -> list[Hook]:
+    """If Sentry 2 is loaded, return hooks that keep an attempt's user, tags and trace apart from other attempts."""
+    sentry = sys.modules.get("sentry_sdk")
+    if sentry is None or not hasattr(sentry, "isolation_scope"):
+        return []
+
+    hooks: list[Hook] = [lambda *_: sentry.isolation_scope()]
+    if hasattr(sentry, "Scope"):
+        # The new scope is a copy of the worker's, and so begins with the worker's trace id.
+        hooks.append(lambda *_: sentry.Scope.get_isolation_scope().set_new_propagation_context())
+    return hooks
 
 
 def is_async(hook: Hook) -> bool:

@@ -4,6 +4,7 @@ import { html, nothing, render } from "./lit-html.js";
 import { forgetAccess, incomplete, logIn, logOut, session } from "./lib/api.js";
 import { recorded } from "./lib/commands.js";
 import { moment } from "./lib/format.js";
+import { expirePermissions } from "./lib/permissions.js";
 import { attempt, drawWith, parsed, screen, staleness, update } from "./lib/screen.js";
 import * as changes from "./views/changes.js";
 import * as durations from "./views/durations.js";
@@ -32,6 +33,7 @@ let loginError = "";
 async function go() {
   leaving.abort();
   forgetAccess();
+  expirePermissions();
   incomplete.warning = "";
   leaving = new AbortController();
   const { signal } = leaving;

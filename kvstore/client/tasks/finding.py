@@ -85,7 +85,7 @@ class FindingCalls(TaskCallsBase):
         queue: return only tasks in this queue.
         state: return only tasks in this state: "waiting", "delayed" (which includes "suspended"), "suspended",
             "blocked", "running", "completed" or "done", "dead-lettered" or "failed", or "cancelled".
-        prefix: return only tasks whose id starts with this text.
+        prefix: return only tasks whose id starts with this text, as it was submitted or as it is stored.
         newest_first: order the tasks by the time of submission instead of by id. Of a subscription's messages, such a
             list has only the dead letters. Raises `PreconditionFailed` below feature level 7, and until older tasks
             have been indexed. The state "suspended" and each of the next filters imply this order.

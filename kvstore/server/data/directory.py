@@ -6,8 +6,8 @@
     DATA/CURRENT       which state-INDEX/ is the store (kvstore/mvcc; folders.py)
     DATA/lost-entries  the member has lost acknowledged entries and must not start again (rollback.py)
     DATA/restored/     a complete directory that was restored into this one, and is moved up (restore.py)
-    DATA/oidc-keys.json
-                       the public keys that the OIDC issuer last published (server/issuer.py)
+    DATA/oidc-keys.json, DATA/oidc-second-keys.json
+                       the public keys that each OIDC issuer last published (server/issuer.py)
     DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes
+from kvstore.common.task_rules import message_prefixes, qualified, qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -32,7 +32,7 @@ from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.admission.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.commands.indexing import has_index
 from kvstore.state.tasks.ledger import index
-from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_options, read_status
+from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, qualifiers, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import read_continued_payload, read_head
@@ -149,7 +149,7 @@ class Lists:
 
                 if parent is not None and task.parent.serial != parent.serial:
                     continue  # the task is a child of an earlier run with the same id
-                if task.id.startswith(request.prefix) and _matches(request, status, continued):
+                if _has_prefix(task.id, request.prefix) and _matches(request, status, continued):
                     if request.text:
                         status.is_partial_match = not contains(task, continued, request.text, whole=True)
                     page.add(status)
@@ -182,10 +182,25 @@ class Lists:
     async def _pages(self, request: TaskListRequest, who: Identity) -> Pages:
         """Return the cheapest way to read all tasks that the request may ask for."""
         ids: list[str] = []
-        prefixes = [request.prefix]
-        if not request.prefix:
+        if request.prefix:
+            prefixes = await self._stored_prefixes(request)
+        else:
             ids, prefixes = await self._candidates(request, who)
         return partial(self._read_candidates, request, ids, prefixes)
+
+    async def _stored_prefixes(self, request: TaskListRequest) -> list[str]:
+        """Return the request's prefix and its qualified forms, in order."""
+        if request.queue:
+            return sorted([request.prefix, qualified(request.queue, request.prefix)])
+
+        prefixes = [request.prefix]
+        budget = self._store.budget()
+        for qualifier in qualifiers(self._store):
+            prefix = qualifier + request.prefix
+            if list_tasks(self._store, "", 1, prefix, request.state):
+                prefixes.append(prefix)
+            await budget.pause_if_spent()
+        return sorted(prefixes)
 
     async def _candidates(self, request: TaskListRequest, who: Identity) -> tuple[list[str], list[str]]:
         """Return ids and id prefixes that together cover the request's tasks. The empty prefix covers all tasks."""
@@ -213,6 +228,8 @@ class Lists:
     ) -> list[TaskStatus]:
         by_prefix: list[TaskStatus] = []
         for prefix in prefixes:
+            if prefix < after[: len(prefix)]:  # the list is past all ids with this prefix
+                continue
             by_prefix = list_tasks(self._store, after, count, prefix, request.state)
             if by_prefix:
                 break
@@ -271,6 +288,11 @@ class Lists:
 
 def _limit(request: TaskListRequest) -> int:
     return min(request.limit or LISTED_DEFAULT, LISTED_MAX)
+
+
+def _has_prefix(id_: str, prefix: str) -> bool:
+    """Whether the stored id, or the one that the submitter has requested, begins with the prefix."""
+    return id_.startswith(prefix) or id_.startswith(qualifier_of(id_) + prefix)
 
 
 def _needs_index(request: TaskListRequest) -> bool:

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.task_rules import qualifier_of
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
@@ -190,6 +192,18 @@ def list_tasks(
         if rows.large_bytes >= PAGE_BYTES:
             break
     return statuses
+
+
+def qualifiers(store: EngineReader) -> Iterator[str]:
+    """Yield each kvstore/id/HASH/ with which some task's id begins. This reads one row for each of them."""
+    root = TASKS + QUALIFIED_ID.encode()
+    low = root
+    while page := TaskRows(store).scan(low, root + b"\xff", 1):
+        row, _ = page[0]
+        queue_hash, _, _ = row.removeprefix(root).partition(b"/")
+        low = root + queue_hash + b"/\xff"
+        if qualifier := qualifier_of(row.removeprefix(TASKS).decode()):
+            yield qualifier
 
 
 def _status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatus:

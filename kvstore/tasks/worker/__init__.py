@@ -139,7 +139,7 @@ class Worker:
             ("busy_slots", "Slots in which an attempt runs."): lambda: self._runner.running,
             ("abandoned_functions", "Functions that still run although their attempt is over."): lambda: self.abandoned,
         }
-        return Metrics(address, self._app.functions, gauges, problem)
+        return Metrics(address, self._app.functions, self._queues, gauges, problem)
 
     @property
     def is_stopping(self) -> bool:

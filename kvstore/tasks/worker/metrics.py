@@ -2,12 +2,13 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Final, final
+from typing import Any, Final, final, get_args
 
 from kvstore.client.durations import InvalidOption
-from kvstore.tasks.hooks import AttemptOutcome
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.hooks import AttemptOutcome, OutcomeKind
 from kvstore.tasks.worker.http import serve_http
 
 BUCKETS: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
@@ -19,6 +20,7 @@ class Metrics:
     """Counts a worker's attempts, and responds to scrapes and probes.
 
     functions: the app's task functions, by name.
+    queues: the worker's queues.
     gauges: functions that return a value, by name and description.
     problem: returns why the worker should be restarted, or "".
     """
@@ -26,7 +28,8 @@ class Metrics:
     def __init__(
         self,
         address: str,
-        functions: Mapping[str, object],
+        functions: Mapping[str, TaskFunction[..., Any]],
+        queues: Sequence[str],
         gauges: Mapping[tuple[str, str], Callable[[], float]],
         problem: Callable[[], str],
     ) -> None:
@@ -36,7 +39,9 @@ class Metrics:
             raise InvalidOption("a worker's metrics need the package prometheus-client") from None
         self._address = address
         self._functions = functions
+        self._queues = queues
         self._problem = problem
+        self._started: set[tuple[str, str]] = set()  # the queues and names that have their counters
         registry = prometheus.CollectorRegistry()
         labels = ["queue", "name"]
         self._attempts = prometheus.Counter(
@@ -50,9 +55,17 @@ class Metrics:
         # The default registry has the metrics of the process, and those of the app.
         self._text: Callable[[], bytes] = lambda: prometheus.generate_latest(registry) + prometheus.generate_latest()
 
+    def _start_counters(self, queue: str, name: str) -> None:
+        """Expose each outcome as 0, because Prometheus sees no increase in a series that first appears as 1."""
+        self._started.add((queue, name))
+        for kind in get_args(OutcomeKind):
+            self._attempts.labels(queue, name, kind)
+
     def observe(self, outcome: AttemptOutcome) -> None:
         # Submitters choose the names, so unknown ones must not become labels. `in` would import a task of Django.
         name = "" if self._functions.get(outcome.name) is None else outcome.name
+        if (outcome.queue, name) not in self._started:
+            self._start_counters(outcome.queue, name)
         self._attempts.labels(outcome.queue, name, outcome.kind).inc()
         if outcome.seconds:
             self._seconds.labels(outcome.queue, name).observe(outcome.seconds)
@@ -73,5 +86,11 @@ class Metrics:
 
     def serving(self) -> AbstractContextManager[None]:
         """Serve during the block. Raises `InvalidOption` if the address cannot be used."""
+        for queue in self._queues:
+            self._start_counters(queue, "")
+        for name, function in self._functions.items():
+            if function.queue in self._queues:
+                self._start_counters(function.queue, name)
+
         loop = asyncio.get_running_loop()
         return serve_http(self._address, lambda path: self._respond(path, loop))

@@ -8,7 +8,7 @@ from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import running
-from kvstore.tasks.hooks import AttemptOutcome, Hook, OutcomeKind
+from kvstore.tasks.hooks import AttemptOutcome, Hook, OutcomeKind, around, sentry_hooks
 from kvstore.tasks.worker.job import LEASE_LOST, NOT_STARTED, Job
 
 log = Logger("kvstore.tasks.worker")
@@ -31,15 +31,23 @@ def notify(hooks: Sequence[Hook], job: Job) -> None:
     outcome = _outcome(job)
     if job.call is not None and job.call.context is not None:
         _adopt_variables(job.call.context)
+        _call_hooks(hooks, outcome)
+    elif own_scope := sentry_hooks():  # the function has run in a child process, or not at all
+        with around(own_scope):
+            _call_hooks(hooks, outcome)
+    else:
+        _call_hooks(hooks, outcome)
 
+    if job.span is not None:
+        _end_span(job, outcome)
+
+
+def _call_hooks(hooks: Sequence[Hook], outcome: AttemptOutcome) -> None:
     for hook in hooks:
         try:
             hook(outcome)
         except (Exception, SystemExit):
             log.exception("outcome hook failed", task=outcome.id, name=outcome.name)
-
-    if job.span is not None:
-        _end_span(job, outcome)
 
 
 def _adopt_variables(context: Context) -> None:

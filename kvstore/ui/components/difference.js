@@ -3,6 +3,7 @@
 import { html, nothing } from "../lit-html.js";
 import { timeToLive } from "../lib/api.js";
 import { count, interval } from "../lib/format.js";
+import { mayWrite } from "../lib/permissions.js";
 import { isInternal } from "../lib/reserved.js";
 import { attempt, reveal } from "../lib/screen.js";
 import { compareAndSwap } from "../lib/writes.js";
@@ -47,6 +48,7 @@ export class Difference {
     if (isInternal(key)) return nothing; // a write would publish a message again, or move a consumer's offset
     if (this.isRestored) return html`<span role="status">${badge(before ? "Restored" : "Removed", "good")}</span>`;
     if (before?.erased) return badge("old value erased", "bad");
+    if (!mayWrite(key)) return nothing;
     const [label, confirmation] = before
       ? ["Restore old value", `Confirm restore${this.consequences()}`]
       : ["Undo creation", "Delete this key"];

@@ -1,9 +1,10 @@
 // What the Tasks and Topics views share. A consumer group is a queue whose tasks refer to messages.
 
-import { html } from "../lit-html.js";
+import { html, nothing } from "../lit-html.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
+import { mayAdminister, mayChangeQueue } from "../lib/permissions.js";
 import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, Listing, NOT_FOUND, unless } from "../lib/tasks.js";
 import { featureLevel, perform, write } from "../lib/writes.js";
@@ -20,6 +21,7 @@ export function countLink(number, href, tone = "") {
 }
 
 export function retryAllButton(queue, reload) {
+  if (!mayChangeQueue(utf8(queue))) return nothing;
   if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
   const retry = () => attempt(() => retryAll(queue).then(() => reload()));
   return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters, whatever the filters", retry);
@@ -65,6 +67,7 @@ async function retryAll(queue) {
 }
 
 export function pauseButton(name, paused, reload) {
+  if (!mayAdminister()) return nothing;
   const command = kvctl(["task", "queue", paused ? "--resume" : "--pause"], utf8(name));
   return html`<button @click=${() => perform("tasks/queue", { name, paused: !paused }, command, reload)}>
     ${paused ? "Resume" : "Pause"}

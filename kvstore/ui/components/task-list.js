@@ -5,6 +5,7 @@ import { call } from "../lib/api.js";
 import { fromUtf8, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { moment, parseMoment, shown } from "../lib/format.js";
+import { mayChangeQueue, mayChangeSomeQueue } from "../lib/permissions.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, attempt, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
@@ -48,6 +49,12 @@ export class TaskList {
     const given = Object.entries({ ...others, state: STATES[state]?.[0], since: from, until: to });
     const options = given.flatMap(([name, value]) => (value ? [quoted(utf8(`--${name}=${value}`))] : []));
     return this.name === "runs" ? ["--workflows", ...options] : options;
+  }
+
+  mayDelete() {
+    if (this.group !== null) return false;
+    const { queue } = this.filters;
+    return queue ? mayChangeQueue(utf8(queue)) : mayChangeSomeQueue();
   }
 
   newListing() {
@@ -185,7 +192,7 @@ export class TaskList {
         <span class="note grow"
           >${isById ? "By ID." : "Newest first."} ${this.dueAt === Infinity && !isReading ? refresh : nothing}</span
         >
-        ${this.group === null && !refusal ? this.deletion.view(noun) : nothing}
+        ${this.mayDelete() && !refusal ? this.deletion.view(noun) : nothing}
       </div>
       ${others.length ? taskTable(others, queues, heading) : nothing}
       ${

@@ -7,6 +7,7 @@ import { kvctl, record } from "../lib/commands.js";
 import { count, duration, shown, shownText } from "../lib/format.js";
 import { operationsOf, readJournal } from "../lib/journal.js";
 import { formatArguments } from "../lib/json.js";
+import { mayChangeQueue } from "../lib/permissions.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, attempt } from "../lib/screen.js";
 import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless } from "../lib/tasks.js";
@@ -137,6 +138,9 @@ export class TaskPage {
     const shown = { id: task.id, is_exact: true }; // another queue may have a task with the same ID
     const act = (action) => () => perform(`tasks/${action}`, shown, kvctl(["task", action], id), this.read);
     const back = address(viewOf(task), { queue: queueOf(task) });
+    const backLink = html`<a class="button" href=${back}>Back</a>`;
+    if (!mayChangeQueue(queueOf(task))) return backLink;
+
     const remove = () =>
       attempt(async () => {
         await deleteTask(status, await featureLevel());
@@ -153,10 +157,11 @@ export class TaskPage {
         isFinished(status)
           ? confirmButton(`${state} ${id}`, "Delete", `Delete this ${what}`, remove)
           : html`<button @click=${act("cancel")}>Cancel ${noun}</button>`
-      } <a class="button" href=${back}>Back</a>`;
+      } ${backLink}`;
   }
 
   signalForm() {
+    if (!mayChangeQueue(queueOf(this.status.task))) return nothing;
     const { state, progress = "", is_suspended: isSuspended } = this.status;
     if (["DONE", "CANCELLED"].includes(state)) return nothing;
     const [, awaited = ""] = (isSuspended && /(?:^|; )signal (.*?)(?:; |$)/.exec(progress)) || [];

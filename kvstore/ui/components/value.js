@@ -7,6 +7,7 @@ import { kvctl, record } from "../lib/commands.js";
 import { count, id, keyName, milliseconds, moment, relativeTime, shown, size, span } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
 import { formatJson } from "../lib/json.js";
+import { mayWrite } from "../lib/permissions.js";
 import { isInternal } from "../lib/reserved.js";
 import { address, attempt, keyAddress, update } from "../lib/screen.js";
 import { compareAndSwap } from "../lib/writes.js";
@@ -143,7 +144,7 @@ function buttons(kv, isPast, changed) {
   const confirmation = isInternal(kv.key) ? "Delete, although subscribers may depend on it" : "Delete this key";
   return html`<div class="buttons">
     ${
-      isPast
+      isPast || !mayWrite(kv.key)
         ? nothing
         : html`<button class="primary" @click=${edit}>Edit</button>
             ${confirmButton(kv, "Delete", confirmation, () => attempt(() => remove(kv, changed)))}`

@@ -75,16 +75,20 @@ export function logOut() {
   Object.assign(session, { user: "", token: "", mustLogIn: false });
 }
 
-let access = null; // the promise of the ranges that the user may read
+let access = null; // the promise of the ranges that the user may read and write
 
 /** Call this when the user or the permissions may have changed. */
 export const forgetAccess = () => (access = null);
 
+export function readAccess() {
+  access ??= call("cluster/access").catch((error) => (forgetAccess(), Promise.reject(error)));
+  return access;
+}
+
 /** Return the parts of the range [key, end) that the user may read. An end of "\0" means that a range has none. */
 export async function readableParts(key, end) {
-  access ??= call("cluster/access").catch((error) => (forgetAccess(), Promise.reject(error)));
   const earlier = (a, b) => (a === "\0" || (b !== "\0" && b < a) ? b : a);
-  return ((await access).readable ?? [])
+  return ((await readAccess()).readable ?? [])
     .map((one) => [fromBase64(one.key), fromBase64(one.range_end)])
     .map(([low, high]) => [low > key ? low : key, earlier(high, end)])
     .filter(([low, high]) => high === "\0" || low < high);

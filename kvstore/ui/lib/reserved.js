@@ -2,6 +2,8 @@
 
 export const INTERNAL_KEYS = "kvstore/";
 export const TOPIC_KEYS = "kvstore/topics/"; // below it, "orders/ann" holds the newest message with the key "ann"
+export const QUEUE_KEYS = "kvstore/tasks/"; // + a name: the key whose permissions apply to that queue
+export const SUBSCRIPTION_KEYS = "kvstore/subscriptions/"; // the same for a subscription
 export const GROUP_QUEUE = "kvstore/subscription/"; // + the name of a consumer group
 
 export const isInternal = (key) => key.startsWith(INTERNAL_KEYS);

@@ -6,6 +6,7 @@ import { wanted } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, keyName } from "../lib/format.js";
 import { rangesOf } from "../lib/history.js";
+import { mayWriteUnder } from "../lib/permissions.js";
 import { address, attempt, update } from "../lib/screen.js";
 import { countFolders, readLevel, search } from "../lib/tree.js";
 import { Timeline } from "../components/timeline.js";
@@ -114,6 +115,11 @@ function onSearchInside(event) {
   attempt(() => (part ? searchInside(part) : readFrom("")));
 }
 
+function newKeyButton() {
+  if (!mayWriteUnder(opened.in)) return nothing;
+  return html`<button ?disabled=${Boolean(opened.at)} @click=${() => value.create(opened.in)}>New key</button>`;
+}
+
 export function view() {
   return html`
     <div class="timelines">${timeline.view(rangesOf(opened.in))}</div>
@@ -128,7 +134,7 @@ export function view() {
           @input=${onSearch}
         />
       </form>
-      <button ?disabled=${Boolean(opened.at)} @click=${() => value.create(opened.in)}>New key</button>
+      ${newKeyButton()}
     </div>
     <div class="split ${value.isOpen() ? "open" : ""}">
       <section aria-label="Keys">

@@ -5,6 +5,7 @@ import { call } from "../lib/api.js";
 import { fromBase64 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, id, idOf, plural, span } from "../lib/format.js";
+import { mayWrite } from "../lib/permissions.js";
 import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
 import {
@@ -86,6 +87,6 @@ function cells([ID, { TTL: left = "0", grantedTTL: granted = "0", keys = [] }]) 
     span(Number(granted)),
     html`${keys.length ? keys.slice(0, KEYS_MAX).map((key) => html`<div>${keyLink(fromBase64(key))}</div>`) : "–"}
     ${keys.length > KEYS_MAX ? html`<small>and ${count(keys.length - KEYS_MAX)} more</small>` : nothing}`,
-    confirmButton(ID, "Revoke", confirmation, revoke),
+    keys.every((key) => mayWrite(fromBase64(key))) ? confirmButton(ID, "Revoke", confirmation, revoke) : nothing,
   ];
 }

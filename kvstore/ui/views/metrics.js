@@ -46,6 +46,7 @@ export async function open(_, signal) {
   last = null; // do not compute a rate across the time in which the view was closed
   await every(POLL_MS, signal, async () => {
     const response = await fetch("../metrics", { signal });
+    if (response.status === 404) throw new Error("This port does not serve /metrics. See --enable-client-metrics.");
     if (!response.ok) throw new Error(`/metrics: ${response.statusText}`);
     const sample = { at: performance.now() / 1000, lines: parsed(await response.text()) };
     if (last) add(new Step(last, sample));

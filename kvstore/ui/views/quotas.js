@@ -5,6 +5,7 @@ import { call } from "../lib/api.js";
 import { escaped, fromBase64, toBase64, unescaped, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { count, interval, keyName, shownText, size } from "../lib/format.js";
+import { mayAdminister } from "../lib/permissions.js";
 import { address, attempt, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
 import { badge, confirmButton, empty, loading, matches, searchField, table } from "../components/widgets.js";
@@ -42,20 +43,12 @@ export function view() {
     </div>
     <div class="bar">
       <h2>Prefixes</h2>
-      <form class="inline quota" @submit=${setPrefix}>
-        <input name="subject" aria-label="Prefix" placeholder="Prefix" required />
-        ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")} ${limitField("finished", "Finished")}
-        <button>Set quota</button>
-      </form>
+      ${mayAdminister() ? prefixForm() : nothing}
     </div>
     ${prefixes.length ? table(PREFIX_COLUMNS, prefixes.map(prefixCells)) : empty("No prefix has a quota.")}
     <div class="bar">
       <h2>Users</h2>
-      <form class="inline quota" @submit=${setUser}>
-        <input name="subject" aria-label="User" placeholder="User or *" required />
-        ${limitField("rate", "Requests/s")} ${limitField("watches", "Watches")}
-        <button>Set quota</button>
-      </form>
+      ${mayAdminister() ? userForm() : nothing}
     </div>
     ${users.length ? table(USER_COLUMNS, users.map(userCells)) : empty("No user has a quota.")}
     <p class="note">
@@ -119,7 +112,24 @@ function usage(used = 0, limit = 0, show) {
     ${share >= 1 ? badge("full", "bad") : nothing}`;
 }
 
+function prefixForm() {
+  return html`<form class="inline quota" @submit=${setPrefix}>
+    <input name="subject" aria-label="Prefix" placeholder="Prefix" required />
+    ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")} ${limitField("finished", "Finished")}
+    <button>Set quota</button>
+  </form>`;
+}
+
+function userForm() {
+  return html`<form class="inline quota" @submit=${setUser}>
+    <input name="subject" aria-label="User" placeholder="User or *" required />
+    ${limitField("rate", "Requests/s")} ${limitField("watches", "Watches")}
+    <button>Set quota</button>
+  </form>`;
+}
+
 function removeButton(id, request, options) {
+  if (!mayAdminister()) return nothing;
   const remove = () => perform("quotas/remove", request, kvctl(["quota", "remove", ...options]), read);
   return confirmButton(id, "Remove", "Remove this quota", remove);
 }

@@ -1,10 +1,11 @@
 // The Schedules view: recurring tasks, with their next and last runs.
 
-import { html } from "../lit-html.js";
+import { html, nothing } from "../lit-html.js";
 import { callPages } from "../lib/api.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, interval, shownText } from "../lib/format.js";
+import { mayChangeQueue } from "../lib/permissions.js";
 import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
 import { exactTime } from "../components/task-parts.js";
@@ -63,7 +64,7 @@ function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, pause
     paused ? badge("paused", "warn") : next ? exactTime(next) : "never",
     runs.last_id ? lastRun(runs.last_id) : "–",
     html`<span title="Runs skipped because the previous task had not finished">${count(runs.skipped ?? 0)}</span>`,
-    confirmButton(unique, "Delete", "Delete this schedule", remove),
+    mayChangeQueue(utf8(queue)) ? confirmButton(unique, "Delete", "Delete this schedule", remove) : nothing,
   ];
 }
 

@@ -6,6 +6,7 @@ import { array, escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "../lib/by
 import { kvctl, record } from "../lib/commands.js";
 import { count, keyName, milliseconds, moment, plural, relativeTime, shown, shownText } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
+import { mayChangeQueue } from "../lib/permissions.js";
 import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
 import { address, every, screen } from "../lib/screen.js";
 import { Listing } from "../lib/tasks.js";
@@ -225,6 +226,8 @@ function deadLetters() {
 function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
   const act = (path, flag) => () =>
     perform(path, { id }, kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id)), readDeadLetters);
+  const buttons = html`<button class="primary" @click=${act("tasks/retry", "--retry")}>Retry</button>
+    ${confirmButton(id, "Delete", "Delete this dead letter", act("tasks/cancel", "--discard"))}`;
   return html`<section class="panel">
     <div class="bar">
       <h2>
@@ -233,8 +236,7 @@ function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
           revision ${count(revision)}, ${plural(attempts, "attempt")}, dead-lettered ${relativeTime(Number(failedAt))}
         </small>
       </h2>
-      <button class="primary" @click=${act("tasks/retry", "--retry")}>Retry</button>
-      ${confirmButton(id, "Delete", "Delete this dead letter", act("tasks/cancel", "--discard"))}
+      ${mayChangeQueue(GROUP_QUEUE + opened.name) ? buttons : nothing}
     </div>
     ${foldedError(error)}
     ${

@@ -1,6 +1,7 @@
 """The verification of OpenID Connect tokens, the fetching of keys, the settings, and the clients' token files."""
 
 import asyncio
+import ssl
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,8 +22,8 @@ from kvstore.errors import TOKEN_EXPIRED, KvError
 from kvstore.kvctl.settings import resolve
 from kvstore.server import issuer as issuers
 from kvstore.settings.flags import SETTINGS
-from kvstore.settings.oidc import oidc_options
-from kvstore.settings.values import SettingsError, Values
+from kvstore.settings.oidc import oidc_options, second_oidc_options
+from kvstore.settings.values import RawValue, SettingsError, Values
 from tests.support.certificates import Certificates
 from tests.support.issuer import SUBJECT, LocalIssuer, Signer
 from tests.support.waiting import until
@@ -80,6 +81,65 @@ def test_email_must_be_verified(flag: object) -> None:
     assert isinstance(found, Verified) == (flag is True)
 
 
+def test_setting_lets_email_verified_be_missing_but_not_false() -> None:
+    token = SIGNER.token(email="ann@example.com")
+    assert "--oidc-require-email-verified=false" in str(tokens_of(claim="email").verdict(token))
+    tokens = tokens_of(claim="email", requires_email_verified=False)
+    assert isinstance(tokens.verdict(token), Verified)
+    assert isinstance(tokens.verdict(SIGNER.token(email="ann@example.com", email_verified=False)), KvError)
+
+
+def two_issuers(changes: dict[str, str]) -> list[Any]:
+    flags = {
+        "oidc-issuer-url": SIGNER.url,
+        "oidc-audience": "kvstore",
+        "oidc-second-issuer-url": f"{SIGNER.url}/people",
+        "oidc-second-audience": "kvstore",
+        **changes,
+    }
+    values = Values(SETTINGS, {name: RawValue(value, f"--{name}") for name, value in flags.items()})
+    return [oidc_options(values), second_oidc_options(values)]
+
+
+def test_each_issuer_has_its_own_users_and_keys(tmp_path: Path) -> None:
+    people = Signer(f"{SIGNER.url}/people")
+    both = issuers.Issuers(two_issuers({}), tmp_path)
+    for signer in (SIGNER, people):
+        both.by_url[signer.url].tokens.use_keys(signer.key_set())
+
+    def verify(token: str) -> Any:
+        return both.of(token).verified(token, 0)
+
+    pod = verify(SIGNER.token())
+    person = verify(people.token(revision=1))  # a member's own tokens have this claim too
+    assert (pod.user, person.user) == (f"oidc:{SUBJECT}", f"oidc2:{SUBJECT}")
+    assert verify("simple.17") is None
+    for token in (people.token(iss=SIGNER.url), SIGNER.token(iss=people.url)):
+        with pytest.raises(KvError, match="signature is invalid"):
+            verify(token)
+
+    assert both.is_valid(person, 0)
+    people.rotate()
+    both.by_url[people.url].tokens.use_keys(people.key_set())
+    assert not both.is_valid(person, 0)
+    assert both.is_valid(pod, 0)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *[{"oidc-second-username-prefix": prefix} for prefix in ("oidc:", "oidc", "oidc:people:", "ro")],
+        {"oidc-username-prefix": "oidc"},
+        {"oidc-second-issuer-url": SIGNER.url},
+        {"oidc-second-issuer-url": ""},
+        {"oidc-issuer-url": "", "oidc-audience": ""},
+    ],
+)
+def test_second_issuer_that_overlaps_or_is_incomplete_is_refused(changes: dict[str, str]) -> None:
+    with pytest.raises(SettingsError, match="oidc-second-"):
+        two_issuers(changes)
+
+
 def test_weak_and_encryption_keys_are_not_used() -> None:
     weak = RSAAlgorithm.to_jwk(rsa.generate_private_key(65537, 1024).public_key(), as_dict=True)
     with pytest.raises(ValueError, match="no public signing key"):
@@ -104,7 +164,7 @@ async def test_unknown_keys_cause_no_fetch_during_the_pause(
     monkeypatch.setattr(issuers, "WAIT_SECONDS", 0.002)
     issuer = issuers.Issuer(options_of(local), tmp_path)
     running = asyncio.create_task(issuer.run())
-    await until((tmp_path / issuers.KEYS_FILE).exists)
+    await until((tmp_path / "oidc-keys.json").exists)
     for _ in range(50):
         await issuer.refreshed()
     running.cancel()
@@ -112,6 +172,14 @@ async def test_unknown_keys_cause_no_fetch_during_the_pause(
     assert not issuers.Issuer(options_of(local), tmp_path).lacks_key(local.token())
     other = options_of(local)._replace(issuer=SIGNER.url)
     assert issuers.Issuer(other, tmp_path).lacks_key(local.token(iss=SIGNER.url))
+
+
+def test_ca_is_not_checked_strictly(local: LocalIssuer, monkeypatch: pytest.MonkeyPatch) -> None:
+    context = ssl.create_default_context(cafile=local.ca_file)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
+    monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
+    assert issuers._fetch_keys(options_of(local)) == local.key_set()
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
 
 
 def test_fetch_names_what_is_wrong(local: LocalIssuer, certificates: Certificates) -> None:
@@ -141,7 +209,7 @@ def test_fetch_names_what_is_wrong(local: LocalIssuer, certificates: Certificate
 def test_unsafe_setting_is_refused(flag: str, text: str) -> None:
     given = {"oidc-issuer-url": SIGNER.url, "oidc-audience": "kvstore", flag: text}
     with pytest.raises(SettingsError, match=flag):
-        oidc_options(Values(SETTINGS, {name: (value, f"--{name}") for name, value in given.items()}))
+        oidc_options(Values(SETTINGS, {name: RawValue(value, f"--{name}") for name, value in given.items()}))
 
 
 async def test_token_file_keeps_its_last_token_while_it_is_being_replaced(tmp_path: Path) -> None:

@@ -1,7 +1,9 @@
 """Serving the files of the web UI."""
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
+import pytest
 from starlette.applications import Starlette
 
 from kvstore.gateway import ui
@@ -47,3 +49,13 @@ async def test_web_ui_can_be_disabled(tmp_path: Path) -> None:
             assert (await ask(handovers.clients.app, "/ui/")).status == status
             assert (await ask(handovers.metrics.app, "/ui/")).status == 404
             assert (await ask(handovers.clients.app, "/")).short == NOT_FOUND
+
+
+async def test_metrics_can_be_kept_off_the_client_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.gateway.metrics.Metrics.exposition", AsyncMock(return_value=b""))
+    async with RunningMember(tmp_path / "state") as member:
+        for flags, status in (({}, 200), ({"enable-client-metrics": "false"}, 404)):
+            handovers = Handovers(resolve(flags, {}), member.server, member.local)  # type: ignore[arg-type]
+            assert (await ask(handovers.clients.app, "/metrics")).status == status
+            assert (await ask(handovers.clients.app, "/version")).status == 200
+            assert (await ask(handovers.metrics.app, "/metrics")).status == 200

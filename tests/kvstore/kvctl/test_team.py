@@ -123,6 +123,26 @@ def test_id_is_looked_up_in_the_queues_of_its_user(users: Clients) -> None:
     root.tasks.delete("order-7")
 
 
+@pytest.mark.parametrize("prefix", ["bill-", "parcel-"])  # these sort before and after the qualified ids
+def test_prefix_finds_a_task_whose_id_another_team_had_first(users: Clients, prefix: str) -> None:
+    ids = {}
+    for team, numbers in (("a", "12"), ("b", "123")):
+        tasks = [Task(id=prefix + number, queue=f"{team}.list{number}") for number in numbers]
+        ids[team] = sorted(users[team].tasks.submit(tasks).ids)
+
+    for team in "ab":
+        find_all = users[team].tasks.find_all
+        assert [task.id for task in find_all(prefix=prefix)] == ids[team]
+        assert sorted(task.id for task in find_all(prefix=prefix, newest_first=True)) == ids[team]
+        assert [task.queue for task in find_all(prefix=prefix + "2")] == [f"{team}.list2"]
+        assert len(list(find_all(prefix=prefix, queue=f"{team}.list1"))) == 1
+
+    after = ""
+    for id_ in ids["b"]:
+        (task,), after = users["b"].tasks.find(prefix=prefix, limit=1, after=after)
+        assert task.id == id_
+
+
 async def test_teams_give_their_children_the_same_id(alone: Cluster, users: Clients) -> None:
     async def run_as(team: str, user: str) -> None:
         async with App(alone.endpoints, user=user, password="pw", task_defaults={"queue": f"{team}.runs"}) as app:

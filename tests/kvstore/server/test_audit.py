@@ -326,7 +326,7 @@ async def test_refused_token_names_its_user_and_expiry_of_a_stream_is_no_denial(
     auth = AuthSettings(bcrypt_cost=4, oidc=OidcOptions(signer.url, ("kvstore",)))
     async with audited(tmp_path, AuditSettings(tmp_path / "audit"), auth=auth) as proofs:
         server, leases = proofs._server, LeaseStub(proofs.channel)
-        server.auth._issuer.tokens.use_keys(signer.key_set())
+        server.auth._issuers.by_url[signer.url].tokens.use_keys(signer.key_set())
         await rbac.set_up(proofs.as_root, PASSWORD)
         token = (("authorization", "bearer " + signer.token(nbf=0, exp=2000)),)
         with pytest.raises(grpc.aio.AioRpcError, match="there is no user"):

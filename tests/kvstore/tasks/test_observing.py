@@ -18,7 +18,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from kvstore.client import SyncClient, txn
+from kvstore.client import SyncClient, tracing, txn
 from kvstore.common.task_rules import HANDLER_BYTES_MAX
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import AttemptOutcome, InvalidOption, SyncApp, TaskCancelled, TaskFailed, Worker
@@ -273,3 +273,39 @@ async def test_probe_fails_while_the_event_loop_is_blocked(
         await (await app.submit(where)).result(60)
         response = httpx.get(f"http://{address}/livez")  # this call blocks the loop
     assert (response.status_code, response.text) == (503, "the event loop is blocked\n")
+
+
+async def test_counters_start_at_zero(member: RunningMember) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with working(app, metrics_address=address), httpx.AsyncClient() as http:
+        await (await app.submit(where)).result(60)
+        metrics = (await http.get(f"http://{address}/metrics")).text
+    assert 'kvstore_worker_attempts_total{name="killed",outcome="crashed",queue="default"} 0.0' in metrics
+
+
+def test_error_type_has_the_module_of_the_exception(spans: InMemorySpanExporter) -> None:
+    error = subprocess.SubprocessError()
+    with request() as span:
+        tracing.set_error(span, error)
+    with suppress(subprocess.SubprocessError), tracing.step("charge", 1):
+        raise error
+    types = [(span.attributes or {}).get("error.type") for span in spans.get_finished_spans()]
+    assert types == ["subprocess.SubprocessError"] * 2
+
+
+async def test_each_attempt_starts_a_sentry_trace(
+    member: RunningMember, outcomes: list[AttemptOutcome], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sentry_trace: ContextVar[object] = ContextVar("sentry_trace", default=None)
+    sentry = mock.Mock()
+    sentry.Scope.get_isolation_scope().set_new_propagation_context = lambda: sentry_trace.set(object())
+    monkeypatch.setitem(sys.modules, "sentry_sdk", sentry)
+    traces = []
+    app.on_outcome(lambda _: traces.append(sentry_trace.get()))
+
+    await app.submit(where)
+    await app.submit(misbehave, "raised")
+    await app.submit(killed)
+    async with working(app):
+        await until(lambda: len(traces) == 3)
+    assert len(set(traces) - {None}) == 3

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.client import SyncClient
+from kvstore.common.task_rules import qualified
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.kvctl.processes import run
 from tests.support.browser import PROGRAM, Browser
@@ -17,6 +18,9 @@ pytestmark = [
 ]
 
 LEASES = {"theirs": 0xBAD0BAD, "ours": 0x600D600D}
+WRITING_BUTTONS = """[...document.querySelectorAll('main button')]
+    .map((button) => button.textContent.trim())
+    .filter((label) => /^(New|Edit|Delete|Cancel|Send|Grant|Revoke|Pause|Set|Remove)/.test(label))"""
 PAGES = {
     "members": "is the leader",
     "keys": "ours/",
@@ -80,3 +84,23 @@ def test_every_page_works_and_shows_only_the_own_team(browser: Browser, client: 
             root.put(f"{team}/new", "v")
         browser.wait_text("ours/new", "main")
         assert "theirs" not in browser.text("main")
+        check_buttons(browser, root)
+
+
+def check_buttons(browser: Browser, root: SyncClient) -> None:
+    """Let ann read everything. She must get buttons only for what her team may change."""
+    root.auth.role_grant_permission("ours", "read", "", prefix=True)
+    root.tasks.set_schedule("weekly", Task(queue="theirs.reports", name="theirs_report"), every=3600)
+    for page, text, expected in [
+        ("keys?in=ours/&key=ours/color", "green", ["New key", "Edit", "Delete"]),
+        ("keys?in=theirs/&key=theirs/color", "theirs/color", []),
+        (f"runs?id={qualified('ours.orders', 'order-7')}", "ours_order", ["Cancel run", "Send signal"]),
+        ("runs?id=order-7", "theirs_order", []),
+        ("schedules", "theirs_report", ["Delete"]),
+        ("tasks?queue=theirs.orders", "theirs_order", []),
+        ("leases", "theirs/color", ["Grant lease", "Revoke"]),
+        ("quotas", "kvstore/tasks/ours.", []),
+    ]:
+        browser.run(f"location.hash = '#/{page}'")
+        browser.wait_text(text, "main")
+        browser.wait(f"{WRITING_BUTTONS}.join() === {','.join(expected)!r}")

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from kvstore.common.task_rules import qualifier_of
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from tests.properties.isolation.model import User, is_subscription
@@ -100,7 +101,8 @@ def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> N
     expected = [
         id_
         for id_ in visible
-        if id_.startswith(request.prefix) and request.queue in ("", world.state.tasks[id_].task.queue)
+        if id_.startswith((request.prefix, qualifier_of(id_) + request.prefix))
+        if request.queue in ("", world.state.tasks[id_].task.queue)
     ]
     listed = [status.task.id for status in response.tasks]
     if request.newest_first:  # such a list has only those messages that are dead letters
