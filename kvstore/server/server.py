@@ -153,6 +153,7 @@ class KvServer:
         """
         runtime = Runtime() if runtime is None else runtime
         self._clock = runtime.clock
+        self._cpu_clock = runtime.cpu_clock
         self.config = config
         self.member_id = member.identity.member_id
         self.cluster_id = member.identity.cluster_id
@@ -267,7 +268,7 @@ class KvServer:
         )
         self.tasks = applier.tasks
         self.receipts = applier.receipts
-        return Machine(applier, self.housekeeper, self.snapshots, self.now)
+        return Machine(applier, self.housekeeper, self.snapshots, self.now, self._cpu_clock)
 
     def _listen(self) -> None:
         """Subscribe to the store, the node and the transport."""

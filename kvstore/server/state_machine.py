@@ -24,6 +24,7 @@ from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.state.applier import Applier
 from raft.core.membership import decode_configuration
+from raft.runtime import Clock
 from raft.snapshot import ReceivedSnapshot, SnapshotReader, SnapshotWriter
 from raft.state_machine import StateMachine
 from raft.types import Entry, Index
@@ -33,6 +34,7 @@ log = structlog.get_logger(__name__)
 # Flush the store after applying this many bytes, or after the time limit below. This bounds the replay after a crash
 # when entries are large or slow. Otherwise, a member that crashes during the replay would start over each time.
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
+# This is CPU time. Otherwise a member that is short of it would write many small files, and lose more by merging them.
 APPLIED_SECONDS_MAX: Final = 5.0
 
 RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/troubleshooting.md'
@@ -75,7 +77,7 @@ class Housekeeper:
             self._deletion_due.set()
 
     def applied(self, entries: list[Entry], seconds: float) -> None:
-        """Count applied entries, which took `seconds`, and schedule a flush if a limit is reached."""
+        """Count applied entries, which took `seconds` of CPU time, and schedule a flush if a limit is reached."""
         self._entries += len(entries)
         self._bytes += sum([len(entry.data) for entry in entries])
         self._seconds += seconds
@@ -124,10 +126,16 @@ class Machine(StateMachine):
     """Adapts the applier and the snapshots to the StateMachine interface of the Raft node."""
 
     def __init__(
-        self, applier: Applier, housekeeper: Housekeeper, snapshots: Snapshots, now: Callable[[], float]
+        self,
+        applier: Applier,
+        housekeeper: Housekeeper,
+        snapshots: Snapshots,
+        now: Callable[[], float],
+        cpu_clock: Clock,
     ) -> None:
-        """now: monotonic seconds."""
+        """`now` returns monotonic seconds, and `cpu_clock` the nanoseconds for which this process has computed."""
         self._now = now
+        self._cpu_clock = cpu_clock
         self._applier = applier
         self._housekeeper = housekeeper
         self._snapshots = snapshots
@@ -138,6 +146,7 @@ class Machine(StateMachine):
 
     async def apply(self, entries: list[Entry]) -> None:
         began = self._now()
+        cpu_before = self._cpu_clock()
         try:
             await self._applier.apply(list(entries))
         except (OSError, StoreError):
@@ -145,9 +154,9 @@ class Machine(StateMachine):
         except Exception as error:
             error.add_note(f"while applying log entry {self._applier.current_index}: see {RECOVERY_PAGE}")
             raise
-        seconds = self._now() - began
-        APPLIES.observe(seconds)
-        self._housekeeper.applied(entries, seconds)
+        APPLIES.observe(self._now() - began)
+        cpu_seconds = (self._cpu_clock() - cpu_before) / 1e9
+        self._housekeeper.applied(entries, cpu_seconds)
         self._snapshots.applied(self._applier.applied_index)
 
     async def take_snapshot(self) -> SnapshotReader:

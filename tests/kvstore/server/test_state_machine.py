@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -99,6 +99,14 @@ async def test_time_spent_applying_entries_triggers_a_flush() -> None:
     task.cancel()
 
 
+async def test_waiting_for_cpu_time_does_not_count_towards_a_flush() -> None:
+    housekeeper = Mock()
+    now = Mock(side_effect=[0.0, 10.0])
+    cpu_clock = Mock(side_effect=[0, 10**9])
+    await Machine(AsyncMock(), housekeeper, Mock(), now, cpu_clock).apply([])
+    housekeeper.applied.assert_called_once_with([], 1.0)
+
+
 async def test_compacted_revisions_are_removed_in_the_background() -> None:
     compactor = FakeCompactor()
     housekeeper = Housekeeper(FakeStore(), compactor, 10)  # type: ignore[arg-type]
@@ -130,7 +138,7 @@ async def test_members_stagger_their_flushes_but_flush_equally_often() -> None:
 
 async def test_fatal_apply_error_names_the_entry_and_the_recovery_page(tmp_path: Path) -> None:
     state = State(tmp_path / "state")
-    machine = Machine(state.applier, Mock(), Mock(), lambda: 0.0)
+    machine = Machine(state.applier, Mock(), Mock(), lambda: 0.0, lambda: 0)
     with pytest.raises(CommandError) as raised:
         await machine.apply([entry(1, 1, []), LogEntry(2, b"\xff\xff"), entry(3, 1, [])])
     state.close()
