@@ -24,17 +24,17 @@ GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def main() -> None:
-    hangups.hold()
-    os.environ.update(GRPC_ENVIRONMENT | os.environ)
+    hangups.hold()  # blocks SIGHUP until the member has a handler for it
+    os.environ.update(GRPC_ENVIRONMENT | os.environ)  # variables that are already set win
     arguments = sys.argv[1:]
     if arguments in (["--version"], ["-version"]):
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # so that `etcd --version | head -1` ends without an error
         print(version())
         return
-    if not {"-h", "-help", "--help"}.isdisjoint(arguments):
+    if any(argument in ("-h", "-help", "--help") for argument in arguments):
         from kvstore.cli.commands import app
 
-        app(prog_name="etcd", args=["serve", "--help"])
+        app(prog_name="etcd", args=["serve", "--help"])  # exits the process
     try:
         config = settings(arguments, os.environ)
     except SettingsError as error:
@@ -46,6 +46,7 @@ def main() -> None:
 def settings(arguments: list[str], environment: Mapping[str, str]) -> ServerConfig:
     """Resolve a member's settings from etcd's command line and the environment. Raises SettingsError."""
     flags = go_flags(arguments)
+    # The default data directory depends on the member's name, so the settings are resolved twice.
     name = resolve(flags, environment, file_alone=True).name
     return resolve(flags, environment, DEFAULTS | {"data-dir": f"{name}.etcd"}, file_alone=True)
 
@@ -57,6 +58,7 @@ def go_flags(arguments: list[str]) -> dict[str, str]:
     for argument in rest:
         if not argument.startswith("-"):
             raise SettingsError(f"{argument!r} is not a flag, and the server has no subcommands; use `kvctl` for those")
+        # `as_ours` gives a boolean flag its value: -pre-vote becomes --pre-vote=true.
         flag, equals, text = as_ours(argument).lstrip("-").partition("=")
         if not equals and flag in SETTINGS:
             value = next(rest, None)

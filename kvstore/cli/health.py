@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -24,34 +25,42 @@ from kvstore.settings.tls import TlsFiles
 from kvstore.settings.values import SettingsError
 
 TIMEOUT_SECONDS: Final = 8.0  # longer than the member's own timeout, so that the member's error is shown
+EXIT_HEALTHY: Final = 0
+EXIT_UNHEALTHY: Final = 1  # `sys.exit` with a message has this code too
 
 
-def member_config(words: list[str], environment: Mapping[str, str]) -> ServerConfig:
+def member_config(command_line: list[str], environment: Mapping[str, str]) -> ServerConfig:
     """Resolve a member's settings from a command line, which may begin with an init process or with Python."""
-    names = [Path(word).name for word in words]
+    names = [Path(word).name for word in command_line]
     if "kvstore-etcd" in names:
-        return etcd.settings(words[names.index("kvstore-etcd") + 1 :], environment)
+        return etcd.settings(command_line[names.index("kvstore-etcd") + 1 :], environment)
 
-    flags = {}
-    for index in range(len(names)):
-        if names[index : index + 2] == ["kvstore", "serve"]:
-            flags = etcd.go_flags(words[index + 2 :])
+    flags = {}  # stays empty if the command line has no `kvstore serve`
+    for index, (program, subcommand) in enumerate(pairwise(names)):
+        if program == "kvstore" and subcommand == "serve":
+            flags = etcd.go_flags(command_line[index + 2 :])
             break
-    return resolve(flags, environment, {"advertise-client-urls": LOCAL_CLIENT})  # a required flag, unused here
+    defaults = {"advertise-client-urls": LOCAL_CLIENT}  # `resolve` may require this setting, which the check ignores
+    return resolve(flags, environment, defaults)
 
 
 def health_url(config: ServerConfig) -> str | None:
-    """Choose a URL that serves /health.
+    """Choose a URL that serves /health, preferably one without TLS. Return None if there is no such URL.
 
     A metrics port with TLS is the last resort, because such a port also verifies the client's IP address.
     """
     client_urls = config.listen_client_http_urls
-    if not client_urls and config.rpc != "grpcio":
+    if not client_urls and config.rpc != "grpcio":  # the native RPC server also serves HTTP/1.1 on its port
         client_urls = config.listen_client_urls
-    return min((*client_urls, *config.listen_metrics_urls), key=is_secure, default=None)
+
+    urls = [*client_urls, *config.listen_metrics_urls]
+    for url in urls:
+        if not is_secure(url):
+            return url
+    return urls[0] if urls else None
 
 
-def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
+def _tls_context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
     """Return a TLS context that does not verify the member's certificate.
 
     The certificate may not be valid for the local address. Skipping the check is safe, because the request contains no
@@ -60,7 +69,7 @@ def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    if files.client_auth:
+    if files.client_auth:  # present kvctl's client certificate if there is one, and otherwise the member's own
         cert = _kvctl_variable("CERT", environment) or files.cert_file
         key = _kvctl_variable("KEY", environment) or files.key_file
         context.load_cert_chain(cert, key)
@@ -74,7 +83,7 @@ def _kvctl_variable(name: str, environment: Mapping[str, str]) -> str | None:
 def request_health(url: str, config: ServerConfig, environment: Mapping[str, str]) -> tuple[int, str]:
     """Return the status and the body of /health. Raises OSError or HTTPException."""
     parts = urlsplit(url)
-    connection = HTTPConnection("localhost")
+    connection = HTTPConnection("localhost")  # this host is never dialed, because the socket is set below
     try:
         if unix_path(url):
             connection.sock = socket.socket(socket.AF_UNIX)
@@ -84,18 +93,24 @@ def request_health(url: str, config: ServerConfig, environment: Mapping[str, str
             host = "127.0.0.1" if parts.hostname in ANY_HOSTS else parts.hostname
             connection.sock = socket.create_connection((host, parts.port or 0), TIMEOUT_SECONDS)
         if config.client_tls is not None and is_secure(url):
-            connection.sock = _context(config.client_tls, environment).wrap_socket(connection.sock)
-        connection.request("GET", "/health", headers={"Host": min(config.host_whitelist, default="localhost")})
+            connection.sock = _tls_context(config.client_tls, environment).wrap_socket(connection.sock)
+        accepted_hosts = sorted(config.host_whitelist) or ["localhost"]  # the member may refuse other Host headers
+        connection.request("GET", "/health", headers={"Host": accepted_hosts[0]})
         response = connection.getresponse()
         return response.status, response.read().decode(errors="replace").strip()
     finally:
         connection.close()
 
 
+def _read_command_line(pid: str) -> list[str]:
+    text = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
+    return text.split("\0")[:-1]  # every argument ends with a NUL, so the last piece is empty
+
+
 def main() -> None:
     try:
-        words = os.fsdecode(Path(f"/proc/{sys.argv[1]}/cmdline").read_bytes()).split("\0")[:-1]
-        config = member_config(words, os.environ)
+        command_line = _read_command_line(pid=sys.argv[1])
+        config = member_config(command_line, os.environ)
     except (OSError, SettingsError) as error:
         sys.exit(f"the member's settings cannot be read: {error}")
     url = health_url(config)
@@ -103,13 +118,14 @@ def main() -> None:
     if url is None:
         import subprocess
 
-        sys.exit(subprocess.call(["kvctl", "endpoint", "health"]) != 0)
+        kvctl_code = subprocess.call(["kvctl", "endpoint", "health"])
+        sys.exit(EXIT_HEALTHY if kvctl_code == 0 else EXIT_UNHEALTHY)
     try:
         status, body = request_health(url, config, os.environ)
     except (OSError, HTTPException) as error:
         sys.exit(f"{url}: {error}")
     print(f"{url}: {body}")
-    sys.exit(status != HTTPStatus.OK)
+    sys.exit(EXIT_HEALTHY if status == HTTPStatus.OK else EXIT_UNHEALTHY)
 
 
 if __name__ == "__main__":

@@ -9,13 +9,15 @@ from typer.core import TyperCommand, TyperGroup
 
 # Stand-in characters that stop the formatter from wrapping at hyphens and from counting markup in the line width.
 PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
-SHOWN: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
+# After wrapping, the stand-ins become a hyphen and the terminal's codes that turn bold on and off.
+PLACEHOLDERS_TO_OUTPUT: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
 NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own
+SUMMARY_LENGTH_MAX: Final = 1000  # so high that no subcommand's summary is truncated
 
 
-class _Help:
+class _HelpMixin:
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        _write(self, ctx, formatter)
+        _write_help(self, ctx, formatter)
 
     def get_help_option(self, ctx: Any) -> Any:
         option = super().get_help_option(ctx)  # type: ignore[misc]  # typer's class follows this mixin
@@ -24,23 +26,24 @@ class _Help:
         return option
 
 
-class Command(_Help, TyperCommand):
+class Command(_HelpMixin, TyperCommand):
     """A command with this module's help."""
 
 
-class Group(_Help, TyperGroup):
+class Group(_HelpMixin, TyperGroup):
     """A group of commands with this module's help."""
 
 
-def _write(command: Any, ctx: Any, formatter: Any) -> None:
+def _write_help(command: Any, ctx: Any, formatter: Any) -> None:
     command.format_usage(ctx, formatter)
     _write_text(formatter, command.help)
     for title, rows in _sections(command, ctx).items():
         with formatter.section(f"[bold]{title}[/bold]"):
-            formatter.write_dl([(names, _unbreakable(text)) for names, text in rows], col_max=NAMES_WIDTH_MAX)
+            formatter.write_dl([(names, _with_placeholders(text)) for names, text in rows], col_max=NAMES_WIDTH_MAX)
     _write_text(formatter, command.epilog)
-    text = _unbreakable("".join(formatter.buffer))
-    formatter.buffer[:] = [text.translate(SHOWN)]
+    # The section titles still have their markup, so convert the whole text once more.
+    text = _with_placeholders("".join(formatter.buffer))
+    formatter.buffer[:] = [text.translate(PLACEHOLDERS_TO_OUTPUT)]
 
 
 def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
@@ -57,7 +60,7 @@ def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
         for name in command.list_commands(ctx):
             subcommand = command.get_command(ctx, name)
             if subcommand and not subcommand.hidden:
-                sections["Commands"].append((name, subcommand.get_short_help_str(1000)))
+                sections["Commands"].append((name, subcommand.get_short_help_str(SUMMARY_LENGTH_MAX)))
     return sections
 
 
@@ -65,10 +68,10 @@ def _write_text(formatter: Any, text: str | None) -> None:
     for paragraph in (text or "").split("\n\n"):
         if paragraph.strip():
             formatter.write_paragraph()
-            formatter.write_text(_unbreakable(paragraph))
+            formatter.write_text(_with_placeholders(paragraph))
 
 
-def _unbreakable(text: str) -> str:
+def _with_placeholders(text: str) -> str:
     for shown, placeholder in PLACEHOLDERS.items():
         text = text.replace(shown, placeholder)
     return text

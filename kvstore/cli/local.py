@@ -25,7 +25,7 @@ from rich.table import Table
 
 from kvstore.cli.local_cluster import POLL_SECONDS, LocalCluster, LocalError, LocalMember, check_ports, exit_message
 
-LAYOUT_FILE: Final = "local.json"
+LAYOUT_FILE: Final = "local.json"  # records the cluster's size and base port in its data directory
 
 
 def _table(cluster: LocalCluster) -> Table:
@@ -39,7 +39,7 @@ def _table(cluster: LocalCluster) -> Table:
 
 def _row(member: LocalMember) -> list[str]:
     status = member.status
-    numbers = ["-"] * 4
+    numbers = ["-"] * 4  # term, revision, applied index and size
     if status is not None:
         size = decimal(status.dbSize)
         numbers = [str(status.raftTerm), str(status.header.revision), str(status.raftAppliedIndex), size]
@@ -72,7 +72,7 @@ def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | Non
     temporary = data_dir is None
     path = Path(tempfile.mkdtemp(prefix="kvstore-local-")) if data_dir is None else data_dir
     try:
-        _check_layout(path, size, base_port)
+        _record_or_check_layout(path, size, base_port)
         check_ports(size, base_port)
         return asyncio.run(_run(LocalCluster(size, path, base_port), tour))
     finally:
@@ -80,8 +80,11 @@ def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | Non
             shutil.rmtree(path, ignore_errors=True)
 
 
-def _check_layout(path: Path, size: int, base_port: int) -> None:
-    """Check that a reused directory has the same cluster size and ports, since member IDs derive from the ports."""
+def _record_or_check_layout(path: Path, size: int, base_port: int) -> None:
+    """Record the cluster's size and ports in a new directory, or check that a reused directory has the same ones.
+
+    They must not change, because member IDs derive from the ports.
+    """
     layout = {"size": size, "base_port": base_port}
     file = path / LAYOUT_FILE
     try:
@@ -106,10 +109,10 @@ async def _run(cluster: LocalCluster, tour: Tour | None) -> int:
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, _hangup_handler(cluster, console, stopping))
     cluster.start()
-    work = asyncio.create_task(_play(cluster, tour, console))
-    stop = asyncio.create_task(stopping.wait())
+    work = asyncio.create_task(_tour_and_monitor(cluster, tour, console))
+    stop_waiter = asyncio.create_task(stopping.wait())
     try:
-        await asyncio.wait([work, stop], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([work, stop_waiter], return_when=asyncio.FIRST_COMPLETED)
         if work.done():
             return work.result()
         work.cancel()
@@ -148,17 +151,19 @@ def _has_terminal() -> bool:
     return True
 
 
-async def _play(cluster: LocalCluster, tour: Tour | None, console: Console) -> int:
+async def _tour_and_monitor(cluster: LocalCluster, tour: Tour | None, console: Console) -> int:
+    """Wait for the members, run the tour if there is one, and then show their states. Return the exit code."""
     await cluster.wait_all()
     if tour is not None:
         await tour(cluster, console)
         if not sys.stdin.isatty() or not console.is_terminal:
             return 0
     _print_next(cluster, console)
-    return await _show(cluster, console)
+    return await _monitor(cluster, console)
 
 
 def _print_next(cluster: LocalCluster, console: Console) -> None:
+    """Print the commands that the user can try next."""
     kvctl = f"{kvctl_command()} --endpoints={cluster.endpoints}"
     size = len(cluster.members)
     serving = "1 member serves" if size == 1 else f"{size} members serve"
@@ -174,8 +179,8 @@ def _print_next(cluster: LocalCluster, console: Console) -> None:
     console.print(f"\nAny etcd client works too:\n  etcdctl --endpoints={cluster.endpoints} get greeting\n")
 
 
-async def _show(cluster: LocalCluster, console: Console) -> int:
-    """Show the members' states until all members have exited."""
+async def _monitor(cluster: LocalCluster, console: Console) -> int:
+    """Show the members' states until all members have exited. That is a failure, so the exit code is 1."""
     live = Live(console=console, auto_refresh=False) if console.is_terminal else None
     with live or contextlib.nullcontext():
         while True:
@@ -191,7 +196,7 @@ async def _show(cluster: LocalCluster, console: Console) -> int:
 
 
 def _print_state(member: LocalMember, console: Console, every_state: bool) -> None:
-    """Print the state of a member if it has changed."""
+    """Print the state of a member if it has changed. Without `every_state`, print only that it has exited."""
     state = member.state()
     if state == member.printed_state:
         return

@@ -22,10 +22,11 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 POLL_SECONDS: Final = 0.5
+START_POLL_SECONDS: Final = 0.1  # while waiting for a leader
 START_SECONDS: Final = 120.0  # a busy machine can take a minute to start three members
 STOP_SECONDS: Final = 10.0
-LAST_LINES: Final = 5
-PR_SET_PDEATHSIG: Final = 1
+LAST_LINES: Final = 5  # how many lines of its log are shown when a member exits
+PR_SET_PDEATHSIG: Final = 1  # the option of prctl(2) that signals a process when its parent dies
 # The C library is loaded here, because a forked child must not load libraries.
 LIBC: Final = ctypes.CDLL(None) if sys.platform == "linux" else None
 
@@ -44,7 +45,7 @@ class LocalMember:
         self.log_path = path / f"{name}.log"
         self.data_dir = path / name
         self.process: subprocess.Popen[bytes] | None = None
-        self.status: rpc_pb2.StatusResponse | None = None
+        self.status: rpc_pb2.StatusResponse | None = None  # None unless the last poll got a response
         self.printed_state = ""  # the state that was last printed
         self.program = ["-m", "kvstore"]  # the arguments of `python` that come before "serve"
         self._stub: MaintenanceAsyncStub | None = None
@@ -125,6 +126,8 @@ def _prepare_child() -> None:
 
 
 class LocalCluster:
+    """The members m1, m2 and so on. Each has two consecutive ports: one for clients, and one for peers."""
+
     def __init__(self, size: int, path: Path, base_port: int) -> None:
         self.members = [LocalMember(f"m{number + 1}", path, base_port + 2 * number) for number in range(size)]
         self.initial_cluster = ",".join(f"{member.name}={member.peer_url}" for member in self.members)
@@ -143,10 +146,13 @@ class LocalCluster:
     def leader(self) -> LocalMember | None:
         """Return the leader with the highest term, if there is one."""
         terms = {member: member.status.raftTerm for member in self.members if member.status and member.leads}
-        return max(terms, key=terms.__getitem__, default=None)
+        return max(terms, key=lambda member: terms[member], default=None)
 
     async def wait_leader(self, other_than: LocalMember | None = None) -> LocalMember:
-        """Wait for a leader. Raises LocalError after START_SECONDS, or if a member exits in the meantime."""
+        """Wait for a leader. Raises LocalError after START_SECONDS, or if a member exits in the meantime.
+
+        other_than: a member to ignore, such as a leader that has just been killed.
+        """
         try:
             async with asyncio.timeout(START_SECONDS):
                 while True:
@@ -157,7 +163,7 @@ class LocalCluster:
                     for member in self.members:
                         if member is not other_than and member.exit_code is not None:
                             raise LocalError(exit_message(member))
-                    await asyncio.sleep(POLL_SECONDS / 5)
+                    await asyncio.sleep(START_POLL_SECONDS)
         except TimeoutError:
             raise LocalError(
                 f"no leader after {START_SECONDS:.0f} s; see {self.members[0].log_path.parent}/*.log"
@@ -167,8 +173,8 @@ class LocalCluster:
         """Wait until every member knows a leader."""
         await self.wait_leader()
         while not all(member.status is not None and member.status.leader for member in self.members):
-            await asyncio.sleep(POLL_SECONDS / 5)
-            await self.wait_leader()
+            await asyncio.sleep(START_POLL_SECONDS)
+            await self.wait_leader()  # polls the members again, and raises if one has exited
 
     def reload(self) -> None:
         for member in self.members:

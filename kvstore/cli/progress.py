@@ -16,8 +16,8 @@ class Progress:
         self._total = total
         self._done = 0
         self._reported_at = time.monotonic()
-        self._bar: Any = None
-        self._task: Any = None
+        self._bar: Any = None  # rich's progress display; None without a terminal
+        self._task: Any = None  # the ID of the one bar in that display
 
     def __enter__(self) -> Self:
         if sys.stderr.isatty():

@@ -1,4 +1,8 @@
-"""`kvstore replay`: check an app's workflows against the runs that are in progress."""
+"""`kvstore replay`: check an app's workflows against the runs that are in progress.
+
+A run goes "astray" if the code no longer matches the steps in its journal. It is "undecided" if it cannot be checked in
+full.
+"""
 
 import sys
 from collections import Counter
@@ -45,6 +49,7 @@ def replay(
 
 
 async def _check(app: "App", queues: list[str]) -> Counter[str]:
+    """Print each run that is not ok, and return the number of runs by verdict."""
     from kvstore.tasks.workflows.check import check_runs
 
     counts: Counter[str] = Counter()

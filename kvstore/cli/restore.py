@@ -1,4 +1,8 @@
-"""The command `kvstore restore`, which is also `kvctl snapshot restore`."""
+"""The command `kvstore restore`, which is also `kvctl snapshot restore`.
+
+The source is a snapshot in etcd's format, a kvstore backup, a data directory or a shipped log. A shipped log has a
+timeline for each cluster that wrote to it: base backups, and the log entries that follow them.
+"""
 
 import os
 import tempfile
@@ -106,7 +110,7 @@ def restore(
     from kvstore.server.audit.record import record_offline
     from kvstore.server.data.restore import RestoreError
 
-    if bool(bump_revision) != mark_compacted:
+    if (bump_revision > 0) != mark_compacted:
         _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
     flags = {
         "name": name,
@@ -116,11 +120,11 @@ def restore(
         "initial-advertise-peer-urls": initial_advertise_peer_urls,
     }
     try:
-        config = resolve({flag: text for flag, text in flags.items() if text}, {})
+        config = resolve({flag: text for flag, text in flags.items() if text}, environment={})
     except SettingsError as error:
         _fail(str(error), _USAGE_ERROR)
-    target = _target(at, before_index)
-    os.umask(0o077)
+    target = _parse_target(at, before_index)
+    os.umask(0o077)  # only the owner may access the new files
     logs.leave_to_program()  # a replay may log, and by default structlog prints to stdout
     try:
         kind = source_kind(path)
@@ -130,7 +134,7 @@ def restore(
             notes: list[str] = []
         else:
             restored, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
-        if folder := bucket.Bucket(path).folder:
+        if folder := bucket.Bucket(path).folder:  # the source is local
             note_source(folder.absolute(), config.data_dir)
         record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": restored.loaded.revision})
     except OSError as error:
@@ -139,10 +143,10 @@ def restore(
         _fail(str(error), _FAILED)
 
     _report(config, restored, notes)
-    _report_limits(restored, kind, skip_hash_check, bump_revision)
+    _report_caveats(restored, kind, skip_hash_check, bump_revision)
 
 
-def _report_limits(restored: "Restored", kind: SourceKind, skip_hash_check: bool, bump_revision: int) -> None:
+def _report_caveats(restored: "Restored", kind: SourceKind, skip_hash_check: bool, bump_revision: int) -> None:
     """Print what the source lacked, and what the operator must do before clients connect."""
     from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT
 
@@ -160,7 +164,8 @@ def _report_limits(restored: "Restored", kind: SourceKind, skip_hash_check: bool
         typer.echo(f"kvstore: warning: {REPEATS.format(revision=restored.loaded.revision)}; {advice}", err=True)
 
 
-def _target(at: str | None, before_index: int | None) -> "Target":
+def _parse_target(at: str | None, before_index: int | None) -> "Target":
+    """Return where the restore stops. An empty `Target` restores all that the source has."""
     from kvstore.server.recovery.point_in_time import Target
 
     if before_index is not None:
@@ -171,15 +176,16 @@ def _target(at: str | None, before_index: int | None) -> "Target":
         return Target()
 
     try:
-        point = parse_point(at, datetime.now().astimezone())
+        revision_or_time = parse_point(at, datetime.now().astimezone())
     except ValueError as error:
         _fail(f"--at: {error}", _USAGE_ERROR)
-    if isinstance(point, int):
-        return Target(revision=point)
-    return Target(time=last_nanosecond(point))
+    if isinstance(revision_or_time, int):
+        return Target(revision=revision_or_time)
+    return Target(time=last_nanosecond(revision_or_time))
 
 
 def _check_target(path: str, kind: SourceKind, target: "Target", timeline: str) -> None:
+    """Exit with a usage error if an option does not apply to this kind of source."""
     if kind == "shipped log":
         return
     if timeline:
@@ -191,12 +197,16 @@ def _check_target(path: str, kind: SourceKind, target: "Target", timeline: str) 
 
 
 def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump: int) -> "Restored":
-    from kvstore.server.data import restore as work
+    from kvstore.server.data import restore as restoring
 
     def run(file: Path) -> "Restored":
         check_unpacked(file, path)
-        with Progress("restore", work.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True) as progress:
-            return work.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance)
+        with Progress(
+            "restore", restoring.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True
+        ) as progress:
+            return restoring.restore(
+                config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance
+            )
 
     if "://" not in path:
         return run(Path(path))
@@ -208,14 +218,15 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
 def _from_store(
     config: ServerConfig, path: str, kind: SourceKind, target: "Target", timeline: str, key_file: Path | None, bump: int
 ) -> "tuple[Restored, list[str]]":
+    """Restore from a data directory, a backup or a shipped log. Return the result, and notes for the operator."""
     from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
     from kvstore.server.recovery.point_in_time import WARNING, log_source
     from kvstore.server.recovery.rescue import directory_source
 
-    folder = bucket.Bucket(path).folder or Path()
+    folder = bucket.Bucket(path).folder or Path()  # used only for a data directory, which is always local
     if kind == "data directory" and config.data_dir.resolve().is_relative_to(folder.resolve()):
         _fail(f"{path} is never changed; give a --data-dir outside of it", _USAGE_ERROR)
-    with Progress("restore", None, in_bytes=True) as progress:
+    with Progress("restore", total=None, in_bytes=True) as progress:
         meter = Meter(progress.begin, progress.advance)
         if kind == "data directory":
             return restore_from(config, directory_source(folder, meter, target.before_index), bump)
@@ -227,11 +238,12 @@ def _from_store(
         restored, notes = restore_from(config, log_source(catalog, chosen, target, keys, meter), bump, catalog.ends())
 
     other_timelines = [other for other in catalog.timelines if other is not chosen]
-    highest = max((base.revision for other in other_timelines for base in other.bases), default=0)
-    # A cluster goes on beyond its last base backup, so half of the bump is kept as a margin.
-    if bump and highest > restored.loaded.revision - bump // 2:
-        advice = f"give --bump-revision {highest + bump}"
-        notes.insert(0, f"{WARNING}another timeline has passed revision {highest}; {advice}")
+    other_revision = max((base.revision for other in other_timelines for base in other.bases), default=0)
+    # The bumped revision must exceed all that clients have seen on other timelines. Those clusters kept writing after
+    # their last base backups, so half of the bump is required as a margin.
+    if bump and other_revision > restored.loaded.revision - bump // 2:
+        advice = f"give --bump-revision {other_revision + bump}"
+        notes.insert(0, f"{WARNING}another timeline has passed revision {other_revision}; {advice}")
     return restored, notes
 
 

@@ -1,4 +1,8 @@
-"""Detects what the --from of `kvstore restore` names, and explains the common mistakes."""
+"""Detects what the --from of `kvstore restore` names, and explains the common mistakes.
+
+A `Bucket` is a location on disk or in an object store. Its `folder` is the local path, or None for an object store. A
+shipped log is the copy of the Raft log that members write to a backup destination.
+"""
 
 from pathlib import Path
 from typing import Literal
@@ -10,7 +14,14 @@ from kvstore.backup.complete.timeline import FOLDER, has_log
 
 SourceKind = Literal["snapshot", "backup", "data directory", "shipped log"]
 
-_PACKED = {b"\x1f\x8b": "gzip", b"PK\x03\x04": "zip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
+# The first bytes of compressed files.
+_TOOLS_BY_SIGNATURE = {
+    b"\x1f\x8b": "gzip",
+    b"PK\x03\x04": "zip",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"\xfd7zXZ": "xz",
+    b"BZh": "bzip2",
+}
 
 
 def source_kind(path: str) -> SourceKind:
@@ -20,28 +31,30 @@ def source_kind(path: str) -> SourceKind:
     if source.folder is not None and source.folder.is_dir():
         return _kind_of_folder(source, source.folder, path)
 
-    listing_error = None
+    # An object store's URL does not show whether it names a folder or a file. Try it as a folder first. If it turns out
+    # not to be a file either, the error about the folder is reported.
+    folder_error = None
     may_be_remote_folder = source.folder is None and not path.endswith(".db")
     if may_be_remote_folder:
         try:
             if has_log(source):
                 return "shipped log"
-            listing_error = BackupError(f"{path} has no shipped log, and is not a file")
-        except Transient:
+            folder_error = BackupError(f"{path} has no shipped log, and is not a file")
+        except Transient:  # a temporary failure says nothing about the source
             raise
         except BackupError as error:  # the credentials may allow reading a file but not listing a folder
-            listing_error = error
+            folder_error = error
 
     try:
         return "backup" if archive.is_backup(path) else "snapshot"
     except BackupError as error:
-        raise listing_error or error from None
+        raise folder_error or error from None
 
 
 def _refuse_timelines_folder(source: bucket.Bucket, path: str) -> None:
-    """Raise BackupError if `path` is one level too deep inside a backup destination."""
+    """Raise BackupError if `path` is DESTINATION/log, where the user should have given DESTINATION."""
     parent, _, name = source.location.rpartition("/")
-    is_bucket_name = parent.endswith(":/")
+    is_bucket_name = parent.endswith(":/")  # as in s3://log
     if name != FOLDER or is_bucket_name:
         return
     parent = parent or "."
@@ -59,6 +72,7 @@ def _kind_of_folder(source: bucket.Bucket, folder: Path, path: str) -> SourceKin
     if (folder / "member/snap/db").exists():
         raise BackupError(f"{path} belongs to etcd; give --from {folder}/member/snap/db --skip-hash-check")
 
+    # The names of backups sort by time.
     newest = max(folder.glob(archive.FILE_NAME.format("*", "*")), default=None)
     advice = f"; its newest backup is {newest}" if newest else ""
     raise BackupError(f"{path} is not a data directory and has no shipped log{advice}")
@@ -73,6 +87,6 @@ def check_unpacked(file: Path, name: str) -> None:
         start = opened.read(8)
     if not start:
         raise BackupError(f"{name} is empty; copy it again, or use another file")
-    for magic, tool in _PACKED.items():
-        if start.startswith(magic):
+    for signature, tool in _TOOLS_BY_SIGNATURE.items():
+        if start.startswith(signature):
             raise BackupError(f"{name} was packed with {tool}; unpack it first")

@@ -34,24 +34,24 @@ class Tour:
 
     async def play(self) -> None:
         size = len(self._cluster.members)
-        self._say(f"The cluster has {size} members, each in its own process.")
+        self._begin_step(f"The cluster has {size} members, each in its own process.")
         await self._run("member list -w table")
-        self._say("Put a key, and read it back.")
+        self._begin_step("Put a key, and read it back.")
         await self._run("put greeting hello")
         await self._run("get greeting", expect="hello")
         await self._watch()
-        if size >= 3:
+        if size >= 3:  # a smaller cluster would lose its quorum
             leader = await self._kill_leader()
-            self._say(f"Restart {leader.name} with its existing data. It catches up automatically.")
+            self._begin_step(f"Restart {leader.name} with its existing data. It catches up automatically.")
             leader.start(self._cluster.initial_cluster)
             await self._cluster.wait_all()
             await self._run("endpoint status -w table")
-        self._say("Every change is kept in the history, with its timestamp.")
+        self._begin_step("Every change is kept in the history, with its timestamp.")
         await self._run("history greeting", expect="hello")
         self._console.print("\nThat was the tour.", style="bold")
 
     async def _watch(self) -> None:
-        self._say("A watch sees a put as it happens.")
+        self._begin_step("A watch sees a put as it happens.")
         leader = await self._cluster.wait_leader()
         assert leader.status is not None
         # Start at the next revision, so that the watch cannot miss the put.
@@ -67,12 +67,12 @@ class Tour:
     async def _kill_leader(self) -> LocalMember:
         leader = await self._cluster.wait_leader()
         assert leader.process is not None
-        self._say(f"{leader.name} is the leader. Kill it without warning.")
+        self._begin_step(f"{leader.name} is the leader. Kill it without warning.")
         self._console.print(f"$ kill -9 {leader.process.pid}", style="bold cyan", markup=False)
         os.kill(leader.process.pid, signal.SIGKILL)
         leader.process.wait()
         successor = await self._cluster.wait_leader(other_than=leader)
-        self._say(f"{successor.name} is the new leader. No acknowledged write is lost, and writes continue.")
+        self._begin_step(f"{successor.name} is the new leader. No acknowledged write is lost, and writes continue.")
         await self._run("get greeting", expect="hello, watcher")
         await self._run("put greeting survived")
         await self._run("get greeting", expect="survived")
@@ -80,13 +80,14 @@ class Tour:
 
     # How a command is run and shown
 
-    def _say(self, text: str) -> None:
+    def _begin_step(self, text: str) -> None:
         self._step += 1
         self._console.print(f"\n{self._step}. {text}", style="bold")
 
     async def _start(self, subcommand: str) -> asyncio.subprocess.Process:
         line = f"{self._kvctl} --endpoints={self._cluster.endpoints} {subcommand}"
         self._console.print(f"$ {line}", style="bold cyan", markup=False)
+        # `_kvctl` is the path of the script or, if that is not installed, a `python -m` command line.
         executable = [sys.executable, "-m", "kvstore.kvctl.main"] if " -m " in self._kvctl else [self._kvctl]
         return await asyncio.create_subprocess_exec(
             *executable,
@@ -99,6 +100,7 @@ class Tour:
         )
 
     async def _run(self, subcommand: str, expect: str = "") -> None:
+        """Run kvctl and show its output. Raises LocalError if it fails, or if the output does not contain `expect`."""
         process = await self._start(subcommand)
         try:
             async with asyncio.timeout(STEP_SECONDS):

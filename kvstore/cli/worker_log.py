@@ -1,4 +1,8 @@
-"""The log of `kvstore worker`, which has the format of a member's log."""
+"""The log of `kvstore worker`, which has the format of a member's log.
+
+The app may configure `logging` or structlog itself, even after the worker has started. Its configuration then takes
+precedence, and the worker's handler skips the lines that the app's handlers print.
+"""
 
 import io
 import json
@@ -16,7 +20,8 @@ from kvstore.member import logs
 from kvstore.tasks.attempt.log_context import label_records
 
 LOGGER: Final = "kvstore.tasks.worker"
-_RECORD_FIELDS: Final = {
+# The attributes that `logging`, structlog and kvstore give a record. Any other one comes from the caller's `extra`.
+_STANDARD_RECORD_FIELDS: Final = {
     *vars(logging.makeLogRecord({})),
     *("message", "asctime", "_logger", "_name", "kvstore_task_id", "kvstore_task_name", "kvstore_task_attempt"),
 }
@@ -29,38 +34,39 @@ def set_up(level: str | None, package: str) -> object:
     """
     _buffer_lines("stdout")
     _buffer_lines("stderr")
-    logs.set_up(level or "info", "auto", with_caller=False)  # looking up the caller of each log line is too slow
+    logs.set_up(level or "info", style="auto", with_caller=False)  # looking up the caller of each log line is too slow
     if level is None:
         logging.getLogger("kvstore").setLevel(logging.NOTSET)  # so that the app's level for the root logger applies
-    label_records()
+    label_records()  # gives each record the kvstore_task_* attributes of the running task
     (handler,) = logging.root.handlers
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
     handler.formatter.processors = [_add_fields, *handler.formatter.processors]
     processors = structlog.get_config()["processors"]
-    processors.insert(1, structlog.contextvars.merge_contextvars)
+    processors.insert(1, structlog.contextvars.merge_contextvars)  # just after the filter by level
+    # The last processor passes the event to `logging`. As an `Event`, the app's handlers print it as one line of text.
     processors.insert(-1, lambda _logger, _method, event: Event(event))
 
     handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
     _yield_to_basic_config(handler)
     if level == "debug":  # the root logger stays at info, because libraries log secrets at debug level
         logging.getLogger(package).setLevel(logging.DEBUG)
-    return _configuration()
+    return _current_configuration()
 
 
 def _add_fields(_: object, __: str, event: Any) -> Any:
     """Add the record's `extra` fields and the running task to a log event."""
     record = event["_record"]
-    extra = {key: value for key, value in vars(record).items() if key not in _RECORD_FIELDS}
+    extra = {key: value for key, value in vars(record).items() if key not in _STANDARD_RECORD_FIELDS}
     try:
-        json.dumps(extra, default=repr)
+        json.dumps(extra, default=repr)  # only tests whether the fields can be rendered
     except (TypeError, ValueError):  # the line must be logged even if `extra` has a cycle or a non-JSON key
         extra = {str(key): repr(value) for key, value in extra.items()}
     if getattr(record, "kvstore_task_id", ""):
         extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
-    return extra | _unpacked(event)
+    return extra | _unpack_json_message(event)
 
 
-def _unpacked(event: dict[str, Any]) -> dict[str, Any]:
+def _unpack_json_message(event: dict[str, Any]) -> dict[str, Any]:
     """If the app's own structlog configuration has rendered the message as JSON, return its fields instead."""
     text = event["event"]
     if not isinstance(text, str) or not text.startswith("{"):
@@ -74,19 +80,20 @@ def _unpacked(event: dict[str, Any]) -> dict[str, Any]:
     if not message_keys:
         return event
     message = fields.pop(message_keys[0])
-    fields.pop("exc_info", None)  # it would name the exception that is being handled now
+    fields.pop("exc_info", None)  # the renderer would attach the current exception, not the logged one
     with suppress(ValueError, RecursionError):  # stderr may be closed
         if sys.stderr.isatty():  # the console's renderer takes these only as text
             fields |= {name: str(fields[name]) for name in ("exception", "stack") if name in fields}
     return fields | event | {"event": message}
 
 
-def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool:
+def _is_printed_by_app(record: logging.LogRecord, worker_handler: logging.Handler) -> bool:
+    """Return whether one of the app's own handlers prints the record on stdout or stderr."""
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
         for handler in logger.handlers:
             is_console = getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
-            if handler is ours or not is_console:
+            if handler is worker_handler or not is_console:
                 continue
             if record.levelno >= handler.level and handler.filter(record):
                 return True
@@ -138,11 +145,12 @@ def fast_logger(configuration: object) -> Any:
 
     The format differs if stderr is a terminal, or if the app has configured logging.
     """
-    is_standard = configuration == _configuration() and not sys.stderr.isatty()
+    is_standard = configuration == _current_configuration() and not sys.stderr.isatty()
     return JsonLines() if is_standard else None
 
 
-def _configuration() -> object:
+def _current_configuration() -> object:
+    """Return a snapshot of the handlers and processors. Comparing two shows whether the app has changed logging."""
     loggers = [logging.getLogger(name) for name in ("", "kvstore", "kvstore.tasks", LOGGER)]
     handlers = [(handler, handler.formatter, handler.level) for logger in loggers for handler in logger.handlers]
     return handlers, list(structlog.get_config()["processors"])
@@ -174,6 +182,7 @@ class JsonLines:
         if second != self._second:
             self._second = second
             self._prefix = time.strftime('{"level": "info", "ts": "%Y-%m-%dT%H:%M:%S', time.gmtime(second))
+        # [1:] drops the opening brace of the fields, so that they continue the line's JSON object.
         line = (
             f'{self._prefix}.{microseconds:06}Z", "logger": "{LOGGER}", "msg": "{message}", {json.dumps(fields)[1:]}\n'
         )

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 EXIT_SECONDS: Final = 5.0  # how long the exit waits for leftover asyncio tasks and threads
 CALLS_MAX: Final = min(32, (os.cpu_count() or 1) + 4)  # maximum concurrent `to_thread` calls, as in asyncio
-THREADS_MAX: Final = 1000
+THREADS_MAX: Final = 1000  # includes the threads of calls that nobody awaits any more
 
 
 @final
@@ -36,7 +36,7 @@ class Threads(ThreadPoolExecutor):
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(THREADS_MAX, "asyncio")
+        super().__init__(max_workers=THREADS_MAX, thread_name_prefix="asyncio")
         self._loop = loop
         self._slots = asyncio.Semaphore(CALLS_MAX)
 
@@ -44,7 +44,7 @@ class Threads(ThreadPoolExecutor):
         return asyncio.run_coroutine_threadsafe(self._call(partial(function, *args, **kwargs)), self._loop)
 
     async def _call(self, function: Callable[[], T]) -> T:
-        async with self._slots:
+        async with self._slots:  # cancelling the call frees its slot, even if its thread keeps running
             return await asyncio.wrap_future(super().submit(function))
 
 
@@ -62,25 +62,26 @@ def run(worker: Worker, sources: Sources | None) -> int:
 
     has_stuck_tasks = worker.has_running_threads or worker.abandoned
     if has_stuck_tasks or not run_until_done(loop, _clean_up()):
-        _end(code)  # a normal exit would wait forever for a task function that hangs
+        _exit_now(code)  # a normal exit would wait forever for a task function that hangs
     loop.close()
-    watchdog = threading.Timer(EXIT_SECONDS, _end_despite_threads, [code])
+    # Python waits for all non-daemon threads before it exits. The watchdog limits that wait.
+    watchdog = threading.Timer(EXIT_SECONDS, _exit_despite_threads, [code])
     watchdog.daemon = True
     watchdog.start()
     return code
 
 
-def _end_despite_threads(code: int) -> None:
+def _exit_despite_threads(code: int) -> None:
     """Exit if Python is still waiting for threads that the app has started."""
     main_thread = threading.main_thread()
     names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main_thread]
     if names:
         with suppress(OSError, ValueError):
             print(f"kvstore: exiting although these threads still run: {', '.join(names)}", file=sys.stderr)
-        _end(code)
+        _exit_now(code)
 
 
-def _end(code: int) -> NoReturn:
+def _exit_now(code: int) -> NoReturn:
     try:
         end(code)
     finally:

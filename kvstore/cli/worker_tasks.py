@@ -19,8 +19,8 @@ def isolate() -> None:
 
 
 def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Task[Any]]":
-    tasks = asyncio.tasks.all_tasks(loop)
-    attempt = running.get(None)
+    tasks = asyncio.tasks.all_tasks(loop)  # the original function, which the patch leaves in this module
+    attempt = running.get(None)  # a context variable, which is unset outside of task functions
     if attempt is None:
         return tasks
     current = asyncio.current_task(loop)
@@ -28,26 +28,27 @@ def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Ta
 
 
 def _was_started_by(attempt: object, task: "asyncio.Task[Any]") -> bool:
-    return _context(task).get(running) is attempt and not _is_ours(task)
+    return _context(task).get(running) is attempt and not _is_library_task(task)
 
 
 def _context(task: "asyncio.Task[Any]") -> Context:
     if hasattr(task, "get_context"):  # from Python 3.12 on
         context: Context = task.get_context()
         return context
+    # Python 3.11 does not expose a task's context, but the garbage collector sees the reference to it.
     for referent in gc.get_referents(task):
         if isinstance(referent, Context):
             return referent
     return Context()
 
 
-def _is_ours(task: "asyncio.Task[Any]") -> bool:
+def _is_library_task(task: "asyncio.Task[Any]") -> bool:
     """Return whether kvstore or grpc started the asyncio task.
 
     The client starts background tasks on demand. They inherit the context of the attempt that first needed them, but
     they serve all attempts.
     """
     coroutine = task.get_coro()
-    frame = getattr(coroutine, "cr_frame", None)
+    frame = getattr(coroutine, "cr_frame", None)  # a compiled coroutine has no frame
     module = type(coroutine).__module__ if frame is None else frame.f_globals.get("__name__", "")
     return module.partition(".")[0] in ("kvstore", "grpc")

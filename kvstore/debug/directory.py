@@ -26,12 +26,17 @@ def log_directory(path: Path) -> Path:
 def state_directory(path: Path) -> Path:
     """Return the current state's directory, given that directory or the data directory. Raises NotThere."""
     current = path / CURRENT
-    if current.is_file() and not any(path.glob("MANIFEST-*")):  # a RocksDB directory has its own CURRENT file
-        return path / current.read_text().split()[-1]
+    if current.is_file() and not _is_rocksdb(path):  # a RocksDB directory has its own CURRENT file
+        folder_name = current.read_text().split()[-1]  # the file has a format and a name, such as "1 state-120"
+        return path / folder_name
     for candidate in (path / STATE, path):
-        if candidate.is_dir() and any(candidate.glob("MANIFEST-*")):
+        if candidate.is_dir() and _is_rocksdb(candidate):
             return candidate
     raise NotThere(f"{path} holds no state; give a member's data directory, or its {STATE} directory")
+
+
+def _is_rocksdb(path: Path) -> bool:
+    return any(path.glob("MANIFEST-*"))
 
 
 def is_in_use(path: Path) -> bool:

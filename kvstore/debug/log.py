@@ -69,13 +69,17 @@ def contents(entry: Entry, show_values: bool) -> dict[str, Any]:
             return _batch(entry.data, show_values)
         if entry.kind is EntryKind.CONFIGURATION:
             configuration, context = membership.decode_configuration(entry.data)
-            return {"configuration": _configuration(configuration), "change": _change(context) if context else {}}
+            return {
+                "configuration": _configuration(configuration),
+                "change": _member_change(context) if context else {},
+            }
     except (CommandError, MalformedMessage, DecodeError) as error:
         return {"undecoded": str(error)}
     return {}
 
 
-def _change(context: bytes) -> dict[str, Any]:
+def _member_change(context: bytes) -> dict[str, Any]:
+    """Decode the membership change that a configuration entry carries. An unknown operation is shown as a number."""
     change = MemberChange.FromString(context)
     op = MemberChange.Op.Name(change.op) if change.op in MemberChange.Op.values() else change.op
     return {"op": op, **plain(change, show_values=True)}
@@ -87,7 +91,8 @@ def _batch(data: bytes, show_values: bool) -> dict[str, Any]:
     for request in batch.requests:
         op = str(request.WhichOneof("op"))
         fields = plain(request, show_values)
-        requests.append({"op": op, **fields.pop(op, {}), "by": fields})
+        arguments = fields.pop(op, {})
+        requests.append({"op": op, **arguments, "by": fields})  # the remaining fields describe the request's origin
     time = datetime.fromtimestamp(batch.time / 1e9, UTC)
     return {"time": time.isoformat(timespec="microseconds").replace("+00:00", "Z"), "requests": requests}
 
@@ -113,5 +118,6 @@ def _record(record: Record) -> dict[str, Any]:
     if record.type is RecordType.ENTRY:
         fields["kind"] = record.kind.name.lower()
     elif record.type is RecordType.STATE:
-        fields["vote"] = f"{VOTE.unpack(record.body)[0]:x}"
+        (voted_for,) = VOTE.unpack(record.body)
+        fields["vote"] = f"{voted_for:x}"
     return fields

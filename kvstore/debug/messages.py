@@ -5,9 +5,9 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-VALUES: Final = frozenset({"value", "payload", "result", "data"})  # fields that are shown only on request
-SECRETS: Final = frozenset({"password", "hashedPassword", "hashed_password", "token"})  # never shown
-IDS: Final = frozenset({"ID", "member", "instance", "member_id", "cluster_id"})  # fields shown in hexadecimal
+VALUE_FIELDS: Final = frozenset({"value", "payload", "result", "data"})  # fields that are shown only on request
+SECRET_FIELDS: Final = frozenset({"password", "hashedPassword", "hashed_password", "token"})  # never shown
+ID_FIELDS: Final = frozenset({"ID", "member", "instance", "member_id", "cluster_id"})  # fields shown in hexadecimal
 
 
 def text(data: bytes) -> str:
@@ -19,7 +19,7 @@ def text(data: bytes) -> str:
 
 
 def _printable(char: str) -> str:
-    return char if char.isprintable() else ascii(char)[1:-1]
+    return char if char.isprintable() else ascii(char)[1:-1]  # the escape sequence, without quotes
 
 
 def plain(message: Message, show_values: bool) -> dict[str, Any]:
@@ -36,10 +36,10 @@ def _field(field: FieldDescriptor, value: Any, show_values: bool) -> Any:
 def _item(field: FieldDescriptor, value: Any, show_values: bool) -> Any:
     if isinstance(value, Message):
         return plain(value, show_values)
-    if field.name in SECRETS:
+    if field.name in SECRET_FIELDS:
         return "<hidden>"
 
-    is_stored_value = field.name in VALUES and isinstance(value, bytes | str)
+    is_stored_value = field.name in VALUE_FIELDS and isinstance(value, bytes | str)
     if is_stored_value and not show_values:
         data = value.encode() if isinstance(value, str) else value
         return f"<{len(data)}B>"
@@ -52,6 +52,6 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
     if field.enum_type is not None:
         constant = field.enum_type.values_by_number.get(value)
         return value if constant is None else constant.name
-    if field.name in IDS and isinstance(value, int):
+    if field.name in ID_FIELDS and isinstance(value, int):
         return f"{value:x}"
     return value

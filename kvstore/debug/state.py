@@ -34,7 +34,7 @@ KINDS: Final = {  # the name of each kind of row, by the first byte of the row's
     schema.AUTH: "users and roles",
     schema.META: "meta",
 }
-_CHUNK: Final = 4096
+_ROWS_PER_READ: Final = 4096
 
 
 def open_state(path: Path) -> MvccStore:
@@ -56,14 +56,14 @@ def summary(store: MvccStore) -> dict[str, Any]:
         "cluster": f"{cluster.cluster_id:x}",
         "members": [plain(member.message(), show_values=True) for member in cluster.members()],
         "removed": [f"{member_id:x}" for member_id in cluster.removed()],
-        "leases": [_lease(row, value) for row, value in rows(store, schema.LEASE)],
+        "leases": [_lease(row_key, value) for row_key, value in rows(store, schema.LEASE)],
         "rows": {name: sum(1 for _ in rows(store, kind)) for kind, name in KINDS.items()},
     }
 
 
 def rows(store: MvccStore, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     scan = store.scan(prefix, schema.after(prefix))
-    while chunk := scan.rows(_CHUNK):
+    while chunk := scan.rows(_ROWS_PER_READ):
         yield from chunk
 
 
@@ -71,10 +71,11 @@ def keys(store: MvccStore, prefix: bytes, show_values: bool) -> Iterator[dict[st
     """Yield the live keys that begin with `prefix`, with their metadata."""
     scan = store.scan_latest(*prefix_bounds(prefix))
     while not scan.done:
-        for row, kv in scan.rows(_CHUNK):
-            yield {"key": text(row[1:]), **plain(KeyValue.FromString(kv), show_values)}
+        for row_key, kv in scan.rows(_ROWS_PER_READ):
+            yield {"key": text(row_key.removeprefix(schema.LATEST)), **plain(KeyValue.FromString(kv), show_values)}
 
 
-def _lease(row: bytes, value: bytes) -> dict[str, Any]:
+def _lease(row_key: bytes, value: bytes) -> dict[str, Any]:
     lease = decode_row(value)
-    return {"id": f"{schema.unpack_u64(row[1:]):x}", "ttl": lease.ttl, "remaining": lease.remaining}
+    lease_id = schema.unpack_u64(row_key.removeprefix(schema.LEASE))
+    return {"id": f"{lease_id:x}", "ttl": lease.ttl, "remaining": lease.remaining}

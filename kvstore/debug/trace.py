@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-_SIMULATED: Final = re.compile(r"\s*(\d+\.\d+)\s+(\S+)\s+(\S.*)")
+# The time, the node and the text, as shown above.
+_SIMULATOR_LINE: Final = re.compile(r"\s*(\d+\.\d+)\s+(\S+)\s+(\S.*)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,8 +27,8 @@ class Event:
 
 def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
     """Return all events in time order, and the number of lines that could not be parsed. Raises OSError."""
-    members: list[Event] = []
-    simulated: list[Event] = []
+    member_events: list[Event] = []
+    simulator_events: list[Event] = []
     unparsed = 0
     for path in paths:
         with path.open(encoding="utf-8", errors="replace") as file:
@@ -35,14 +36,14 @@ def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
                 if not line.strip():
                     continue
                 if event := _member_event(line):
-                    members.append(event)
+                    member_events.append(event)
                 elif event := _simulator_event(line):
-                    simulated.append(event)
+                    simulator_events.append(event)
                 else:
                     unparsed += 1
 
-    start = min([event.ms for event in members], default=0.0)
-    events = simulated + [replace(event, ms=event.ms - start) for event in members]
+    start = min([event.ms for event in member_events], default=0.0)
+    events = simulator_events + [replace(event, ms=event.ms - start) for event in member_events]
     return sorted(events, key=lambda event: event.ms), unparsed
 
 
@@ -85,7 +86,7 @@ def _member_event(line: str) -> Event | None:
 
 
 def _simulator_event(line: str) -> Event | None:
-    match = _SIMULATED.match(line)
+    match = _SIMULATOR_LINE.match(line)
     if match is None:
         return None
     ms, node, text = match.groups()

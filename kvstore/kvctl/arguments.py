@@ -30,6 +30,7 @@ IdempotencyKey: TypeAlias = Annotated[
         help="Identifies this write: a repeat within five minutes changes nothing and prints the same result."
     ),
 ]
+# These two map the values of --sort-by and --order to the client's. "" stands for an omitted option.
 SORT_BY: "Final[dict[str, SortBy]]" = {
     "": "key",
     "key": "key",
@@ -45,7 +46,7 @@ _LEASE_IDS: Final = range(-(2**63), 2**63)
 def key_and_range(
     subcommand: str, key: str, range_end: str | None, range_end_option: str | None, prefix: bool, from_key: bool
 ) -> tuple[bytes, bytes | None]:
-    """Return the (key, range_end) pair to pass to the client."""
+    """Return the (key, range_end) pair to pass to the client. `range_end` is None for a single key."""
     if range_end is not None and range_end_option is not None:
         raise usage(f"{subcommand}: give the end of the range either as an argument or with --range-end")
     if range_end is None:
@@ -60,6 +61,7 @@ def key_and_range(
 
 
 def value_bytes(value: str | None) -> bytes:
+    """Return the argument as bytes. If it is omitted or "-", read the value from stdin."""
     return sys.stdin.buffer.read() if value in (None, "-") else os.fsencode(value)
 
 

@@ -1,4 +1,7 @@
-"""Shared by the subcommands that read history: options for ranges and points in time, and output of changes."""
+"""Shared by the subcommands that read history: options for ranges and points in time, and output of changes.
+
+A point is a position in the history. The user gives it as a revision, such as 1234, or as a time, such as "2h ago".
+"""
 
 import os
 from collections.abc import AsyncIterator
@@ -17,27 +20,29 @@ from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 TITLES: Final = ("REVISION", "TIME", "MEMBER", "TYPE", "KEY", "VALUE")
+OPTIONAL_TITLES: Final = ("TTL", "USER")  # a table omits these columns if they are empty
+EMPTY_STORE_REVISION: Final = 1  # the first change creates revision 2
 
 Key: TypeAlias = Annotated[str, typer.Argument(help="The key. Default: all keys.", show_default=False)]
 User: TypeAlias = Annotated[str, typer.Option("--by", metavar="USER", help="Select only changes made by this user.")]
 Only: TypeAlias = Annotated[str, typer.Option(metavar="put|delete", help="Select only changes of this type.")]
 
 
-def when(flag: str, text: str) -> Any:
+def point_option(flag: str, help_text: str) -> Any:
     """Return a typer option that takes a revision or a time."""
-    return typer.Option(flag, metavar="WHEN", help=f"{text}: {EXAMPLES}.", show_default=False)
+    return typer.Option(flag, metavar="WHEN", help=f"{help_text}: {EXAMPLES}.", show_default=False)
 
 
-def range_of(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
-    """Return the client's keyword arguments that select the keys."""
+def key_arguments(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
+    """Return the client's keyword arguments that select the keys. An empty key selects all keys."""
     if prefix and not key:
         raise usage(f"{subcommand}: --prefix requires a KEY; omit both to select all keys")
     return {"key": os.fsencode(key), "prefix": prefix}
 
 
-def listed_range(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
-    """Like `range_of`, but without a key it selects only the keys that the user may read."""
-    return range_of(subcommand, key, prefix=prefix) | {"only_readable": not key}
+def readable_key_arguments(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
+    """Like `key_arguments`, but without a key it selects only the keys that the user may read."""
+    return key_arguments(subcommand, key, prefix=prefix) | {"only_readable": not key}
 
 
 def parse_point(text: str, now: datetime) -> int | datetime:
@@ -46,22 +51,42 @@ def parse_point(text: str, now: datetime) -> int | datetime:
         return times.parse_point(text, now)
 
 
-def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
-    """Parse a revision or a time into a client keyword argument, such as `from_time` if `name` is "from_".
+def from_arguments(text: str, *, is_state: bool = False) -> dict[str, Any]:
+    """Parse --from into the client's `from_revision` or `from_time`.
 
-    is_state: treat a "from_" time as the state after all changes at that time, rather than as the start of a range.
+    is_state: a time means the state after the changes at that time, and not the start of a range of changes.
     """
-    if not text:
+    return point("from_", text, is_state=is_state)
+
+
+def to_arguments(text: str) -> dict[str, Any]:
+    """Parse --to into the client's `to_revision` or `to_time`."""
+    return point("to_", text)
+
+
+def at_arguments(text: str) -> dict[str, Any]:
+    """Parse --at into the client's `revision` or `time`."""
+    return point("", text)
+
+
+def point(keyword_prefix: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
+    """Parse a point into a keyword argument: `point("to_", "7")` is {"to_revision": 7}."""
+    if not text:  # the option was omitted
         return {}
-    moment = parse_point(text, datetime.now().astimezone())
-    if isinstance(moment, int):
-        return {f"{name}revision": moment}
-    if name == "from_" and not is_state:
-        return {"from_time": moment}
-    return {f"{name}time": last_nanosecond(moment)}
+
+    revision_or_time = parse_point(text, datetime.now().astimezone())
+    if isinstance(revision_or_time, int):
+        return {f"{keyword_prefix}revision": revision_or_time}
+
+    # Times are printed in microseconds but stored in nanoseconds. To include the change whose printed time the user
+    # gave, a range starts at the beginning of that microsecond, and any other point is at its end.
+    starts_range = keyword_prefix == "from_" and not is_state
+    if starts_range:
+        return {"from_time": revision_or_time}
+    return {f"{keyword_prefix}time": last_nanosecond(revision_or_time)}
 
 
-def kind(only: str) -> Literal["PUT", "DELETE"] | None:
+def change_type(only: str) -> Literal["PUT", "DELETE"] | None:
     """Return the type of change that --only selects, or None for both."""
     match only.upper():
         case "":
@@ -74,7 +99,7 @@ def kind(only: str) -> Literal["PUT", "DELETE"] | None:
 
 
 def revision_text(revision: int, time_ns: int) -> str:
-    if revision == 1:
+    if revision == EMPTY_STORE_REVISION:
         return "revision 1, which is before the first change"
     return f"revision {revision}, made {shown_ns(time_ns)}"
 
@@ -82,11 +107,11 @@ def revision_text(revision: int, time_ns: int) -> str:
 async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
     """Print the changes, and return the last change and the number printed."""
     rows: list[tuple[str, ...]] = []
-    last = None
+    last_change = None
     count = 0
     has_erased = False
     async for change in changes:
-        last = change
+        last_change = change
         count += 1
         has_erased |= change.event.kv.erased
         if session.write_out is WriteOut.TABLE:
@@ -97,19 +122,19 @@ async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tup
         _write_changes_table(rows)
     if has_erased:
         say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
-    return last, count
+    return last_change, count
 
 
 def _write_changes_table(rows: list[tuple[str, ...]]) -> None:
-    """Print the table, without the columns TTL and USER if they are empty."""
-    titles = []
-    cells: list[list[str]] = [[] for _ in rows]
-    for index, title in enumerate((*TITLES, "TTL", "USER")):
-        column = [row[index] for row in rows]
-        if title in TITLES or any(column):
-            titles.append(title)
-            for row_cells, text in zip(cells, column, strict=True):
-                row_cells.append(text)
+    all_titles = (*TITLES, *OPTIONAL_TITLES)
+    shown_columns = []
+    for column, title in enumerate(all_titles):
+        has_text = any(row[column] for row in rows)
+        if has_text or title not in OPTIONAL_TITLES:
+            shown_columns.append(column)
+
+    titles = [all_titles[column] for column in shown_columns]
+    cells = [[row[column] for column in shown_columns] for row in rows]
     write_table(titles, cells)
 
 
@@ -117,7 +142,7 @@ def print_change(session: Session, change: Change) -> None:
     if session.is_json:
         write_json(printers.change_json(change))
     elif session.write_out is WriteOut.FIELDS:
-        _change_fields(change)
+        _write_change_fields(change)
     else:
         write("\t".join(columns(change)))
         user = f"by {text_of(change.user.encode())}" if change.user else ""
@@ -127,6 +152,7 @@ def print_change(session: Session, change: Change) -> None:
 
 
 def columns(change: Change) -> tuple[str, ...]:
+    """Return the cells under TITLES."""
     kv = change.event.kv
     return (
         str(change.revision),
@@ -145,7 +171,7 @@ def ttl_text(change: Change) -> str:
     if event.ttl:
         parts.append(_ttl_setting(event.ttl, event.ttl_user))
     for update in change.ttl_changes:
-        if update.follows_gap:
+        if update.follows_gap:  # the TTL changes just before this one were not kept
             parts.append("[...]")
         parts.append(f"{_ttl_setting(update.ttl, update.user)} at {iso_time(update.time_ns)}")
     return "; ".join(parts)
@@ -167,7 +193,7 @@ def iso_time(time_ns: int) -> str:
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-def _change_fields(change: Change) -> None:
+def _write_change_fields(change: Change) -> None:
     write_fields(Type=change.event.type, Time=iso_time(change.time_ns), Member=change.member_id)
     write_fields(Index=change.index, Term=change.term, User=change.user.encode(), RequestID=change.request_id.encode())
     printers.kv_fields(change.event.kv)

@@ -41,12 +41,13 @@ class Warnings:
 
 def is_protected(key: bytes, *prefixes: bytes) -> bool:
     """Return whether to skip the key. Messages and offsets are skipped unless a prefix explicitly selects them."""
+    # With the added slash, the prefix "kvstore/topics" selects messages too.
     return is_internal(key) and not any(is_internal(prefix + b"/") for prefix in prefixes)
 
 
 async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
     """Yield all keys under the prefix in order, in pages of limited size."""
-    key = prefix or b"\0"
+    key = prefix or b"\0"  # a key cannot be empty, so \0 is the first of all keys
     end = prefix_end(prefix)
     limit = PAGE_KEYS_FIRST
     while True:
@@ -54,7 +55,7 @@ async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator
         yield page.kvs
         if not page.more:
             return
-        key = page.kvs[-1].key + b"\0"
+        key = page.kvs[-1].key + b"\0"  # the first possible key after this page
         page_bytes = sum(len(kv.key) + len(kv.value) + KEY_OVERHEAD_BYTES for kv in page.kvs)
         mean_bytes = page_bytes // len(page.kvs)
         limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // mean_bytes))
@@ -75,10 +76,10 @@ async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes,
         except (errors.RequestTooLarge, errors.TooManyOperations):
             if batch_size == 1:
                 raise
-            batch_size //= 2
+            batch_size //= 2  # the server has lower limits, so repeat with fewer keys
             continue
         for key, response in zip(batch, result.responses, strict=True):
             if isinstance(response, TtlResult) and response.exists:
-                deadlines[key] = time.time() + response.ttl if response.ttl else response.ttl
+                deadlines[key] = time.time() + response.ttl if response.ttl else None
         start += batch_size
     return deadlines

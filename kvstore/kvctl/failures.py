@@ -49,7 +49,7 @@ def as_usage(prefix: str = "") -> Iterator[None]:
         raise usage(f"{prefix}{error}") from None
 
 
-_NEXT_STEPS: Final[dict[type[errors.ClientError], str]] = {
+_NEXT_STEPS_BY_CLASS: Final[dict[type[errors.ClientError], str]] = {
     errors.NotConnected: "nothing was sent; check --endpoints, and that the members are running",
     errors.DeadlineExceeded: "raise --command-timeout, or see `kvctl endpoint health --cluster`",
     errors.Unavailable: "try again, or see `kvctl endpoint health --cluster`",
@@ -102,7 +102,7 @@ _NEXT_STEPS_BY_TEXT: Final = {
 
 
 # The server definitely rejected these requests, although the gRPC code suggests an unknown outcome.
-_REFUSALS: Final = frozenset({table.UNHEALTHY, table.NOT_ENOUGH_STARTED, table.CORRUPT})
+_DEFINITE_REJECTIONS: Final = frozenset({table.UNHEALTHY, table.NOT_ENOUGH_STARTED, table.CORRUPT})
 
 
 def explain(error: errors.ClientError, reason: str = "") -> Failure:
@@ -114,7 +114,7 @@ def explain(error: errors.ClientError, reason: str = "") -> Failure:
     message = reason or error.message or error.code.name
     step = _next_step(error)
     code = ExitCode.ERROR
-    if KvError(error.code, error.message) not in _REFUSALS:
+    if KvError(error.code, error.message) not in _DEFINITE_REJECTIONS:
         if error.outcome_unknown:
             step = "it is unknown whether the request was applied: check before you retry"
         if error.outcome_unknown or isinstance(error, errors.Unavailable):
@@ -127,8 +127,8 @@ def _next_step(error: errors.ClientError) -> str:
     if step := _NEXT_STEPS_BY_TEXT.get(KvError(error.code, error.message)):
         return step
     for cls in type(error).__mro__:
-        if cls in _NEXT_STEPS:
-            return _NEXT_STEPS[cls]
+        if cls in _NEXT_STEPS_BY_CLASS:
+            return _NEXT_STEPS_BY_CLASS[cls]
     return ""
 
 
@@ -153,6 +153,7 @@ def reported(name: str) -> Iterator[None]:
     try:
         yield
     except BackupError as error:
+        # Each line is escaped separately, so that the line breaks stay.
         raise Failure("\n".join(map(escaped, str(error).split("\n")))) from None
     except OSError as error:
         raise Failure(f"{error.filename or name}: {error.strerror or error}") from None

@@ -22,7 +22,7 @@ _ESCAPES: Final = {
     '"': '\\"',
     "\\": "\\\\",
 }
-_BYTE_ESCAPED: Final = range(0xDC80, 0xDD00)  # the code points to which "surrogateescape" maps invalid UTF-8 bytes
+_INVALID_BYTES: Final = range(0xDC80, 0xDD00)  # the code points to which "surrogateescape" maps invalid UTF-8 bytes
 
 
 def write(*parts: bytes | str) -> None:
@@ -44,30 +44,30 @@ def say(text: str) -> None:
 
 def quote(data: bytes) -> str:
     """Return `data` in double quotes with non-printable characters escaped, like Go's %q."""
-    return '"' + "".join(map(_quoted, data.decode(errors="surrogateescape"))) + '"'
+    return '"' + "".join(map(_escape_character, data.decode(errors="surrogateescape"))) + '"'
 
 
-def _quoted(char: str) -> str:
+def _escape_character(char: str) -> str:
     if char in _ESCAPES:
         return _ESCAPES[char]
     code = ord(char)
-    if code in _BYTE_ESCAPED:
+    if code in _INVALID_BYTES:
         return f"\\x{code - 0xDC00:02x}"
     if char.isprintable():
         return char
-    if code < 0x20:
+    if code < 0x20:  # an ASCII control character
         return f"\\x{code:02x}"
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
 def escaped(text: str) -> str:
     """Escape non-printable characters (but not quotes), so that the text cannot control a terminal."""
-    return "".join(char if char in '"\\' else _quoted(char) for char in text)
+    return "".join(char if char in '"\\' else _escape_character(char) for char in text)
 
 
 def text_of(data: bytes) -> str:
     """Decode `data` for display, escaping control characters and invalid UTF-8."""
-    return quote(data)[1:-1]
+    return quote(data)[1:-1]  # without the surrounding quotes
 
 
 def counted(number: int, noun: str) -> str:

@@ -58,18 +58,22 @@ _set_parameters(root_options, [_CONTEXT, VERSION_OPTION, *GLOBAL_PARAMETERS.valu
 
 
 def subcommand(path: str, function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    first, *own_parameters = inspect.signature(function, eval_str=True).parameters.values()
-    formats = get_args(first.annotation)[1:] or tuple(WriteOut)
+    """Wrap a subcommand's function for typer. `path` is the subcommand's full name, such as "lease grant"."""
+    session_parameter, *own_parameters = inspect.signature(function, eval_str=True).parameters.values()
+    # `Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON]` allows those two formats. A plain `Session` allows all.
+    listed_formats = get_args(session_parameter.annotation)[1:]
+    formats = listed_formats or tuple(WriteOut)
 
-    async def checked(session: Session, **arguments: Any) -> None:
+    async def check_format_and_call(session: Session, **arguments: Any) -> None:
         if session.write_out not in formats:
             choices = f"{', '.join(formats[:-1])} or {formats[-1]}"
             raise usage(f"{path} does not support -w {session.write_out}; use -w {choices}")
         await function(session, **arguments)
 
     def run(ctx: typer.Context, **arguments: Any) -> None:
-        options = (ctx.find_root().obj or {}) | _pop_global_options(arguments)
-        raise typer.Exit(run_reporting(checked, ctx.info_name or "", options, arguments))
+        leading_options = ctx.find_root().obj or {}  # stored by `root_options`
+        options = leading_options | _pop_global_options(arguments)
+        raise typer.Exit(run_reporting(check_format_and_call, ctx.info_name or "", options, arguments))
 
     _set_parameters(run, [_CONTEXT, *own_parameters, *GLOBAL_PARAMETERS.values()])
     run.__doc__ = function.__doc__
@@ -84,7 +88,7 @@ def ungrouped() -> Iterator[None]:
         yield
     except BaseExceptionGroup as group:
         with ungrouped():
-            raise group.exceptions[0] from None
+            raise group.exceptions[0] from None  # this error may be a group too
 
 
 def run_reporting(
@@ -104,6 +108,7 @@ def run_reporting(
 
     try:
         with warnings.catch_warnings():
+            # Print the client's warnings as kvctl's own, without Python's file name and line number.
             warnings.simplefilter("default", UserWarning)
             warnings.showwarning = lambda message, *_, **__: say(f"warning: {escaped(str(message))}")
             asyncio.run(main())
@@ -123,5 +128,6 @@ def run_reporting(
 
 
 def report(failure: Failure) -> ExitCode:
+    """Print the failure as one line on stderr, and return its exit code."""
     print("Error:", " ".join(str(failure).split()), file=sys.stderr)
     return failure.code

@@ -2,6 +2,8 @@
 
 Only the module of the invoked subcommand is imported, so that kvctl starts quickly. Help and completion import the
 rest.
+
+A subcommand's path is its full name, such as "lease grant". There, "lease" is a group.
 """
 
 import gc
@@ -111,7 +113,8 @@ GROUPS: Final = {
     "debug": "Inspect a member's files and Raft traces.",
     "completion": "Set up tab completion for bash, zsh or fish.",
 }
-_SETTINGS: Final = {"help_option_names": ["-h", "--help"]}
+_CONTEXT_SETTINGS: Final = {"help_option_names": ["-h", "--help"]}
+_TOP_LEVEL: Final = ""  # the group of the subcommands whose path is one word
 _GC_THRESHOLD: Final = 100_000  # imports create many objects and no garbage, so a short command needs no collection
 
 
@@ -135,6 +138,7 @@ class Group(HelpGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[Any, Any, list[str]]:
         name, command, rest = super().resolve_command(ctx, args)
+        # In `kvctl history log`, the word "log" is a subcommand of the group, and not a key.
         if isinstance(command, SubcommandWithGroup) and rest and rest[0] in command.group.commands:
             return name, command.group, rest
         return name, command, rest
@@ -146,7 +150,7 @@ class SubcommandWithGroup(Command):
     @cached_property
     def group(self) -> Group:
         assert self.name is not None
-        return _group(self.name, self.help or "")
+        return _build_group(self.name, self.help or "")
 
     @property
     def commands(self) -> Any:
@@ -166,59 +170,59 @@ def build() -> Group:
     # Typer's completion options are needed only when a shell requests completions. Otherwise, leave them out, because
     # users run `kvctl completion` instead.
     completing = "_KVCTL_COMPLETE" in os.environ
-    app = typer.Typer(cls=Group, add_completion=completing, no_args_is_help=True, context_settings=_SETTINGS)
+    app = typer.Typer(cls=Group, add_completion=completing, no_args_is_help=True, context_settings=_CONTEXT_SETTINGS)
     app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
     skip_needless_conversions(root, root_options)
 
-    root.commands = _subcommands("")
+    root.commands = _subcommand_factories(_TOP_LEVEL)
     for path in ("history", "check"):
-        root.commands[path] = partial(_subcommand, path, cls=SubcommandWithGroup)
-    root.commands |= {name: partial(_group, name, text) for name, text in GROUPS.items()}
+        root.commands[path] = partial(_build_subcommand, path, cls=SubcommandWithGroup)
+    root.commands |= {name: partial(_build_group, name, text) for name, text in GROUPS.items()}
     return root
 
 
-def _group(name: str, text: str) -> Group:
+def _build_group(name: str, text: str) -> Group:
     group = typer.main.get_group(typer.Typer(name=name, cls=Group, no_args_is_help=True, help=text))
     assert isinstance(group, Group)
-    group.commands = _subcommands(name)
+    group.commands = _subcommand_factories(name)
     if name == "snapshot":
-        group.commands["restore"] = _restore
+        group.commands["restore"] = _build_restore
     return group
 
 
-def _subcommands(group: str) -> dict[str, Callable[[], Any]]:
-    """Map each subcommand and alias of a group ("" is the top level) to a function that builds it."""
+def _subcommand_factories(group: str) -> dict[str, Callable[[], Any]]:
+    """Map each subcommand and alias of a group to a function that builds it."""
     factories: dict[str, Callable[[], Any]] = {}
     for path in (*SUBCOMMANDS, *ALIASES):
         parent, _, name = path.rpartition(" ")
         if parent == group:
-            factories[name] = partial(_subcommand, path)
+            factories[name] = partial(_build_subcommand, path)
     return factories
 
 
-def _subcommand(path: str, cls: type[Command] = Command) -> Any:
+def _build_subcommand(path: str, cls: type[Command] = Command) -> Any:
     target = ALIASES.get(path, path)
     module = importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}")
     function = getattr(module, function_name(target))
-    name = path.rpartition(" ")[2]
+    _, _, name = path.rpartition(" ")
     run = subcommand(target, function)
-    command = _command(name, run, cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
+    command = _typer_command(name, run, cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
     skip_needless_conversions(command, run)
     return command
 
 
-def _restore() -> Any:
+def _build_restore() -> Any:
     """Build `kvctl snapshot restore`, which is the same command as `kvstore restore`."""
     from kvstore.cli.restore import restore
 
-    return _command("restore", restore)
+    return _typer_command("restore", restore)
 
 
-def _command(name: str, function: Callable[..., None], cls: type[Command] = Command, **options: Any) -> Any:
+def _typer_command(name: str, function: Callable[..., None], cls: type[Command] = Command, **options: Any) -> Any:
     app = typer.Typer(add_completion=False)
-    app.command(name, cls=cls, context_settings=_SETTINGS, **options)(function)
+    app.command(name, cls=cls, context_settings=_CONTEXT_SETTINGS, **options)(function)
     return typer.main.get_command(app)
 
 
@@ -235,7 +239,7 @@ def main() -> NoReturn:
         code = report(usage(f"{text}; see `{path} --help`")) if text else ExitCode.USAGE
     except typer.Abort:
         code = report(Failure("aborted"))
-    end(code or 0)
+    end(code or 0)  # the code is None if the command simply returned
 
 
 if __name__ == "__main__":  # `python -m kvstore.kvctl.main` works even if the script is not installed

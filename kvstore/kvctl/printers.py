@@ -1,6 +1,9 @@
 """Prints results exactly as etcdctl 3.5 does.
 
 The JSON uses the field names and order of etcd's Go structs, and omits empty fields. The table of keys is kvctl's own.
+
+A function's suffix names its format, as in `-w json`, `-w fields` and `-w simple`. The `_json` functions return a
+document, except for `watch_json`, which prints like the functions of the other formats.
 """
 
 import json
@@ -78,12 +81,12 @@ def result_json(result: OpResult) -> dict[str, Any]:
     if isinstance(result, DeleteResult):
         return response_json(header, deleted=result.deleted, prev_kvs=[kv_json(kv) for kv in result.prev_kvs])
     if not isinstance(result, TxnResult):
-        return response_json(header) | _key_fields(result)
-    responses = [{"Response": {_FIELDS[type(op)]: result_json(op)}} for op in result.responses]
+        return response_json(header) | _extension_values(result)
+    responses = [{"Response": {_RESPONSE_NAMES[type(op)]: result_json(op)}} for op in result.responses]
     return response_json(header, succeeded=result.succeeded, responses=responses)
 
 
-_FIELDS: dict[type[OpResult], str] = {
+_RESPONSE_NAMES: dict[type[OpResult], str] = {
     GetResult: "response_range",
     PutResult: "response_put",
     DeleteResult: "response_delete_range",
@@ -96,7 +99,8 @@ _FIELDS: dict[type[OpResult], str] = {
 _EVENT_TYPES = {"PUT": 0, "DELETE": 1}  # the numbers of etcd's enum
 
 
-def _key_fields(result: OpResult) -> dict[str, Any]:
+def _extension_values(result: OpResult) -> dict[str, Any]:
+    """Return the values in the result of an operation that etcd lacks: increment, expire, ttl or signal."""
     if isinstance(result, SignalResult):
         return {}
     assert isinstance(result, IncrementResult | ExpireResult | TtlResult), "kvctl's txns submit no tasks"
@@ -125,13 +129,13 @@ def result_fields(result: OpResult) -> None:
         write_fields(More=result.more, Count=result.count)
     elif isinstance(result, PutResult):
         if result.prev_kv is not None:
-            kv_fields(result.prev_kv, "Prev")
+            kv_fields(result.prev_kv, prefix="Prev")
     elif isinstance(result, DeleteResult):
         write_fields(Deleted=result.deleted)
         for kv in result.prev_kvs:
-            kv_fields(kv, "Prev")
+            kv_fields(kv, prefix="Prev")
     elif not isinstance(result, TxnResult):
-        for name, value in _key_fields(result).items():
+        for name, value in _extension_values(result).items():
             title = "TTL" if name == "ttl" else name.title()
             write(f'"{title}" : {json.dumps(value)}')
     else:
@@ -223,7 +227,7 @@ def watch_fields(response: WatchResponse) -> None:
     for event in response.events:
         write_fields(Type=event.type)
         if event.prev_kv is not None:
-            kv_fields(event.prev_kv, "Prev")
+            kv_fields(event.prev_kv, prefix="Prev")
         kv_fields(event.kv)
         ttl_fields(event)
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 # In gRPC's error details, this text precedes the reason why the last connection attempt failed.
-_REASON: Final = "last error: UNKNOWN: "
+_REASON_MARKER: Final = "last error: UNKNOWN: "
 
 
 class Session:
@@ -62,7 +62,7 @@ class Session:
         return self.new_client()
 
     async def aclose(self) -> None:
-        if "client" in vars(self):
+        if "client" in vars(self):  # the cached property has created the client
             await self.client.close()
 
     def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
@@ -81,12 +81,16 @@ class Session:
 
     @cached_property
     def password(self) -> str:
+        """The user's password. If it was not given, the first access prompts for it."""
         if self.settings.user and not self.settings.password:
             return getpass.getpass("Password: ")
         return self.settings.password
 
     async def reason(self, error: ClientError, *urls: str) -> str:
-        """Return the error's message, with a diagnosis if an endpoint was unavailable."""
+        """Return the error's message. If an endpoint was unavailable, probe the endpoints and add a diagnosis.
+
+        urls: the endpoints to probe. Default: those of --endpoints.
+        """
         if not isinstance(error, Unavailable):
             return error.message
 
@@ -115,8 +119,9 @@ class Session:
         except TimeoutError:
             return f"{url} does not respond"
         except Exception as error:  # a gRPC error, whose class kvctl does not import
-            details: str = getattr(error, "details", str)()
-            return details.partition(_REASON)[2]  # empty if the member did respond
+            details: str = error.details() if hasattr(error, "details") else ""
+            _, _, reason = details.partition(_REASON_MARKER)
+            return reason  # empty if the member did respond
         finally:
             await channel.close(None)
 

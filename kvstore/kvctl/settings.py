@@ -1,4 +1,14 @@
-"""The global options, from the command line, the environment or the config file."""
+"""The global options, from the command line, the environment or the config file.
+
+Each source is a layer, which maps flags to their text and its origin. From the lowest precedence to the highest:
+
+    the client's variable for a token file
+    the config file
+    KVSTORE_URL, only if no other layer says where the members are
+    the ETCDCTL_ variables
+    the KVCTL_ variables
+    the command line
+"""
 
 import os
 from collections.abc import Mapping
@@ -20,7 +30,7 @@ class WriteOut(StrEnum):
 
 
 ENVIRONMENT_PREFIXES: Final = ("ETCDCTL_", "KVCTL_")  # KVCTL_ overrides ETCDCTL_
-_option: Final = partial(Setting, panel="Global options")
+_option: Final = partial(Setting, panel="Global options")  # takes the flag, its kind, its default and its help text
 OPTIONS: Final = {
     setting.flag: setting
     for setting in (
@@ -76,13 +86,13 @@ class Settings:
 def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
     """Merge the command-line options (`flags`), the environment and the config file. Raises SettingsError."""
     layers = _with_one_identity(_layers(flags, environment))
-    values = Values(OPTIONS, _with_url(layers))
+    values = Values(OPTIONS, _merge_with_url(layers))
 
-    endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
+    endpoints = _discover_endpoints(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
-    cert = _file(values, "cert")
-    key = _file(values, "key")
+    cert = _readable_file(values, "cert")
+    key = _readable_file(values, "key")
     if (cert is None) != (key is None):
         raise SettingsError("--cert and --key must be given together")
     user = values.text("user")
@@ -96,30 +106,30 @@ def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Setting
         dial_timeout=_timeout(values, "dial-timeout"),
         command_timeout=_timeout(values, "command-timeout"),
         write_out=WriteOut(values.text("write-out")),
-        cacert=_file(values, "cacert"),
+        cacert=_readable_file(values, "cacert"),
         cert=cert,
         key=key,
         insecure_skip_tls_verify=values.boolean("insecure-skip-tls-verify"),
         user=user,
         password=password,
-        token_file=_file(values, "token-file"),
+        token_file=_readable_file(values, "token-file"),
     )
 
 
 def _layers(flags: Mapping[str, str], environment: Mapping[str, str]) -> list[RawValues]:
     """Return the options of each source. A later layer overrides an earlier one."""
-    explicit = [variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES]
-    explicit.append({flag: RawValue(text, f"--{flag}") for flag, text in flags.items() if text})
-    file = _config_file(Values(OPTIONS, _merged(explicit)), environment)
+    explicit_layers = [variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES]
+    explicit_layers.append({flag: RawValue(text, f"--{flag}") for flag, text in flags.items() if text})
+    file_layer = _read_config_file(Values(OPTIONS, _merged(explicit_layers)), environment)
 
     layers = []
     if token_file := environment.get(TOKEN_FILE_VARIABLE):
         layers.append({"token-file": RawValue(token_file, TOKEN_FILE_VARIABLE)})
-    layers.append(file)
+    layers.append(file_layer)
     url = environment.get(URL_VARIABLE)
-    if url and not _has_any(file | _merged(explicit), "endpoints", "discovery-srv"):
+    if url and not _has_any(file_layer | _merged(explicit_layers), "endpoints", "discovery-srv"):
         layers.append({"endpoints": RawValue(url, URL_VARIABLE)})
-    return layers + explicit
+    return layers + explicit_layers
 
 
 def _merged(layers: list[RawValues]) -> RawValues:
@@ -148,8 +158,11 @@ def _with_one_identity(layers: list[RawValues]) -> list[RawValues]:
     return [_without(layer, "user", "password") for layer in layers]
 
 
-def _with_url(layers: list[RawValues]) -> RawValues:
-    """Merge the layers. The credentials and files in the endpoints' URL rank just below the layer that has it."""
+def _merge_with_url(layers: list[RawValues]) -> RawValues:
+    """Merge the layers, and expand a URL in --endpoints, which may also name credentials and TLS files.
+
+    The options in the URL override those of lower layers, but not those of the URL's own layer or of higher ones.
+    """
     merged = _merged(layers)
     if "endpoints" not in merged or "discovery-srv" in merged:
         return merged
@@ -160,20 +173,20 @@ def _with_url(layers: list[RawValues]) -> RawValues:
     except ValueError as error:
         raise SettingsError(f"{origin}: {error}") from None
 
-    rank = max(index for index, layer in enumerate(layers) if "endpoints" in layer)
-    below = _merged(layers[:rank])
-    above = _merged(layers[rank:])
-    parts = {flag: str(path) for flag, path in url.files.items()}
+    url_layer_index = max(index for index, layer in enumerate(layers) if "endpoints" in layer)
+    weaker = _merged(layers[:url_layer_index])
+    stronger = _merged(layers[url_layer_index:])
+    url_texts = {flag: str(path) for flag, path in url.files.items()}
     url_has_identity = url.user or url.token_file
-    if url_has_identity and not _has_any(above, "user", "token-file"):
-        below = _without(below, "user", "password", "token-file")
-        parts |= {"user": url.user, "password": url.password, "token-file": str(url.token_file or "")}
+    if url_has_identity and not _has_any(stronger, "user", "token-file"):
+        weaker = _without(weaker, "user", "password", "token-file")
+        url_texts |= {"user": url.user, "password": url.password, "token-file": str(url.token_file or "")}
 
-    in_url = {flag: RawValue(part, origin) for flag, part in parts.items() if part}
-    return below | in_url | above | {"endpoints": RawValue(",".join(url.endpoints), origin)}
+    url_options = {flag: RawValue(part, origin) for flag, part in url_texts.items() if part}
+    return weaker | url_options | stronger | {"endpoints": RawValue(",".join(url.endpoints), origin)}
 
 
-def _discovered(values: Values) -> tuple[str, ...]:
+def _discover_endpoints(values: Values) -> tuple[str, ...]:
     from kvstore.discovery import DiscoveryError, find_members
 
     domain = values.text("discovery-srv")
@@ -192,17 +205,17 @@ def _timeout(values: Values, flag: str) -> float:
     return timeout
 
 
-def _file(values: Values, flag: str) -> Path | None:
+def _readable_file(values: Values, flag: str) -> Path | None:
     path = values.path(flag)
     try:
         if path is not None:
-            path.read_bytes()
+            path.read_bytes()  # fail now, while the error can name the option
     except OSError as error:
         raise values.error(flag, f"{path} cannot be read: {error.strerror}") from None
     return path
 
 
-def _config_file(values: Values, environment: Mapping[str, str]) -> RawValues:
+def _read_config_file(values: Values, environment: Mapping[str, str]) -> RawValues:
     path = values.path("config")
     if path is None:
         path = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "kvctl.yaml")

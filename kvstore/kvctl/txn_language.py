@@ -29,13 +29,16 @@ from kvstore.kvctl.failures import Failure, usage
 from kvstore.pb import rpc_pb2
 
 _PROMPTS: Final = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
-_REST_LINES_MAX: Final = 100
-_QUOTED: Final = r'"(?:[^"\\]|\\.)*"'
-_COMPARE: Final = re.compile(rf"(\w+)\((?P<key>{_QUOTED})\)\s*(?P<op>!=|=|<|>)\s*(?P<value>{_QUOTED})")
+_PENDING_LINES_MAX: Final = 100  # how far to look for stray input after the transaction
+_QUOTED: Final = r'"(?:[^"\\]|\\.)*"'  # "text with \" escapes"
+# Such as `mod("job") > "0"`.
+_COMPARE: Final = re.compile(rf"(?P<target>\w+)\((?P<key>{_QUOTED})\)\s*(?P<op>!=|=|<|>)\s*(?P<value>{_QUOTED})")
+# "in work", 'in work' or job, followed by whitespace or the end of the line.
 _WORD: Final = re.compile(rf"\s*(?:(?P<double>{_QUOTED})|'(?P<single>[^']*)'|(?P<plain>[^\s\"']\S*))(?=\s|$)")
+# \x41, \u0041, \U00000041, the octal \101, or a single character as in \n.
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([0-7]{3})|(.))")
-_LETTERS: Final = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34, "'": 39}
-_OPERATORS: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "greater"}
+_BYTES_BY_ESCAPE: Final = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34, "'": 39}
+_METHODS_BY_OPERATOR: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "greater"}
 _SWITCHES: Final = {  # the operations, with their options that take no value
     "put": ("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"),
     "get": ("--prefix", "--from-key", "--keys-only", "--count-only"),
@@ -50,9 +53,9 @@ _SWITCHES: Final = {  # the operations, with their options that take no value
 def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequest], list[txn.AnyRequest]]:
     """Return the comparisons, success operations and failure operations for Client.txn."""
     source = iter(lines)
-    compares = [compare(line) for line in part(source)]
-    then = [operation(line) for line in part(source)]
-    otherwise = [operation(line) for line in part(source)]
+    compares = [compare(line) for line in _next_part(source)]
+    then = [operation(line) for line in _next_part(source)]
+    otherwise = [operation(line) for line in _next_part(source)]
     for line in source:
         if rest := line.strip():
             raise Failure(f"the transaction ends at its third blank line, but more follows: {rest}; nothing was sent")
@@ -69,9 +72,9 @@ def stdin_lines(*, prompt: bool) -> Iterator[str]:
             yield line
             if not line.strip():
                 break
-        else:
+        else:  # the input has ended
             return
-    yield from _pending_lines()
+    yield from _pending_lines()  # so that `parse` can refuse input after the third part
 
 
 def _pending_lines() -> list[str]:
@@ -81,11 +84,11 @@ def _pending_lines() -> list[str]:
         if not sys.stdin.isatty():
             restore.callback(os.set_blocking, sys.stdin.fileno(), os.get_blocking(sys.stdin.fileno()))
             os.set_blocking(sys.stdin.fileno(), False)
-            rest.extend(islice(sys.stdin, _REST_LINES_MAX))
+            rest.extend(islice(sys.stdin, _PENDING_LINES_MAX))
     return rest
 
 
-def part(lines: Iterator[str]) -> Iterator[str]:
+def _next_part(lines: Iterator[str]) -> Iterator[str]:
     """Yield the lines up to the next blank line, which is consumed, or to the end of the input."""
     return takewhile(bool, map(str.strip, lines))
 
@@ -94,13 +97,13 @@ def compare(line: str) -> rpc_pb2.Compare:
     match = _COMPARE.fullmatch(line)
     if match is None:
         raise Failure(f'malformed comparison: {line}; write for example value("key") = "text" or mod("key") > "0"')
-    target = match[1]
+    target = match["target"]
     key = unquote(match["key"])
     value = unquote(match["value"])
-    method = _OPERATORS[match["op"]]
+    method = _METHODS_BY_OPERATOR[match["op"]]
     if target in ("val", "value"):
-        return _call(txn.value(key), method, value)
-    numbers: dict[str, Callable[[bytes], object]] = {
+        return _build_compare(txn.value(key), method, value)
+    numeric_targets: dict[str, Callable[[bytes], object]] = {
         "ver": txn.version,
         "version": txn.version,
         "c": txn.create_revision,
@@ -109,16 +112,17 @@ def compare(line: str) -> rpc_pb2.Compare:
         "mod": txn.mod_revision,
         "lease": txn.lease,
     }
-    if target not in numbers:
+    if target not in numeric_targets:
         raise Failure(f"malformed comparison: {line}; {target} is not one of value, version, create, mod and lease")
     try:
         number = int(value, 16 if target == "lease" else 10)
     except ValueError:
         raise Failure(f"malformed comparison: {line}; {target} must be compared with a quoted number") from None
-    return _call(numbers[target](key), method, number)
+    return _build_compare(numeric_targets[target](key), method, number)
 
 
-def _call(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
+def _build_compare(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
+    """Call a comparison method by its name, as in `txn.version(key).greater(0)`."""
     result = getattr(target, method)(operand)
     assert isinstance(result, rpc_pb2.Compare)
     return result
@@ -158,7 +162,14 @@ def operation(line: str) -> txn.AnyRequest:
 
 
 def _range_operation(subcommand: str, options: argparse.Namespace, line: str) -> txn.AnyRequest:
-    first, end = key_and_range(subcommand, options.key, options.range_end, None, options.prefix, options.from_key)
+    first, end = key_and_range(
+        subcommand,
+        options.key,
+        options.range_end,
+        range_end_option=None,
+        prefix=options.prefix,
+        from_key=options.from_key,
+    )
     if subcommand == "del":
         return txn.delete(first, end, prev_kv=options.prev_kv)
     if options.sort_by.lower() not in SORT_BY or options.order.lower() not in ORDERS:
@@ -177,6 +188,8 @@ def _range_operation(subcommand: str, options: argparse.Namespace, line: str) ->
 
 
 class _Parser(argparse.ArgumentParser):
+    """A parser that raises Failure instead of exiting the process."""
+
     def error(self, message: str) -> NoReturn:
         raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
 
@@ -236,7 +249,7 @@ def words(line: str) -> list[str]:
 def unquote(text: str) -> bytes:
     """Decode a double-quoted string with Go's escape sequences."""
     result = b""
-    position = 1
+    position = 1  # after the opening quote
     for match in _ESCAPE.finditer(text, 1, len(text) - 1):
         result += os.fsencode(text[position : match.start()])
         result += _unescape(match)
@@ -250,8 +263,8 @@ def _unescape(escape: re.Match[str]) -> bytes:
         return bytes.fromhex(hex_byte)
     if octal_byte:
         return bytes([int(octal_byte, 8) & 0xFF])
-    if letter in _LETTERS:
-        return bytes([_LETTERS[letter]])
+    if letter in _BYTES_BY_ESCAPE:
+        return bytes([_BYTES_BY_ESCAPE[letter]])
     if letter:
         raise Failure(f"{escape.string}: \\{letter} is not an escape sequence; write \\\\ for a backslash")
 

@@ -30,9 +30,10 @@ def die(error: BaseException) -> NoReturn:
     if isinstance(error, NeedsRepair):
         log.error("member is restarting to repair its store", reason=explain(error))
         logs.flush()
+        # The new program inherits the umask and the blocked signals. SIGHUP must wait until it has a handler again.
         umask.restore()
         hangups.hold()
-        with suppress(OSError):
+        with suppress(OSError):  # if the restart fails, exit as for any other error
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     log.critical("member is exiting after a fatal error", reason=explain(error), error=type(error).__name__)
     logs.flush()

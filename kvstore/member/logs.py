@@ -25,16 +25,16 @@ FIRST_KEYS: Final = ("level", "ts", "logger", "msg")
 
 def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
     """Configure structlog and `logging`. `level` is a key of LEVELS, and `style` is "auto", "json" or "console"."""
-    console = sys.stderr.isatty() if style == "auto" else style == "console"
-    shared: list[Any] = [
+    is_console = sys.stderr.isatty() if style == "auto" else style == "console"
+    shared_processors: list[Any] = [
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
-        structlog.processors.TimeStamper(fmt="iso", utc=True, key="timestamp" if console else "ts"),
+        structlog.processors.TimeStamper(fmt="iso", utc=True, key="timestamp" if is_console else "ts"),
     ]
     structlog.configure(
         processors=[
             structlog.stdlib.filter_by_level,
-            *shared,
+            *shared_processors,
             structlog.stdlib.PositionalArgumentsFormatter(),
             structlog.stdlib.ProcessorFormatter.wrap_for_formatter,
         ],
@@ -43,10 +43,10 @@ def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
         cache_logger_on_first_use=True,
     )
 
-    renderers = _console_renderers() if console else _json_renderers(with_caller)
-    renderers.append(lambda _logger, _method, line: redact_urls(line))
+    renderers = _console_renderers() if is_console else _json_renderers(with_caller)
+    renderers.append(lambda _logger, _method, line: redact_urls(line))  # URLs may contain passwords
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=renderers))
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared_processors, processors=renderers))
     logging.root.handlers = [handler]
     _set_levels(LEVELS[level])
 
@@ -67,7 +67,7 @@ def _json_renderers(with_caller: bool) -> list[Any]:
         structlog.processors.JSONRenderer(sort_keys=False),
     ]
     if with_caller:
-        renderers.insert(0, _add_caller)
+        renderers.insert(0, _add_caller)  # first, because the next processor removes the record that it reads
     return renderers
 
 

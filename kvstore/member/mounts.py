@@ -1,4 +1,10 @@
-"""Finds the folders of a member that do not outlast its service or its container."""
+"""Finds the folders of a member that do not outlast its service or its container.
+
+In a line of Linux's mount table, the fourth field is the mounted directory and the fifth is the mount point. The type
+of the file system follows the dash:
+
+    36 35 8:1 /tmp/systemd-private-1f-kvstore.service-x/tmp /tmp rw - ext4 /dev/sda1 rw
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -9,14 +15,15 @@ from kvstore.settings.config import ServerConfig
 
 
 def temporary_folder_warnings(config: ServerConfig, table: Path = Path("/proc/self/mountinfo")) -> Iterator[str]:
-    """Yield a warning if the data or the backups are in systemd's private /tmp, or in the image's bare mount point."""
+    """Yield a warning for a folder in systemd's private /tmp, or in a container's /mnt/backups without a volume."""
     with suppress(OSError):  # only Linux has the table
         mounts = _read_mounts(table)
         for folder in _folders(config):
-            mount = _mount_of(folder, mounts)
-            if "/systemd-private-" in mount:
+            mount_line = _mount_of(folder, mounts)
+            if "/systemd-private-" in mount_line:
                 yield f"systemd deletes {folder} when the service stops (PrivateTmp); use another folder"
-            elif " - overlay " in mount and folder.is_relative_to("/mnt/backups"):
+            # The container's own file system.
+            elif " - overlay " in mount_line and folder.is_relative_to("/mnt/backups"):
                 yield f"{folder} is deleted with the container; mount a volume on /mnt/backups"
 
 
@@ -39,6 +46,7 @@ def _folders(config: ServerConfig) -> Iterator[Path]:
 
 
 def _mount_of(folder: Path, mounts: dict[Path, str]) -> str:
+    """Return the line of the innermost mount that contains the folder, or ""."""
     for path in (folder, *folder.parents):
         if path in mounts:
             return mounts[path]

@@ -24,7 +24,7 @@ def make_certificates(config: ServerConfig) -> None:
 
 
 def _make_if_missing(files: TlsFiles | None, urls: tuple[str, ...]) -> None:
-    if files is None or not files.generated_years:
+    if files is None or not files.generated_years:  # there is no TLS, or the user provides the certificate
         return
     if files.cert_file.exists() and files.key_file.exists():
         return
@@ -48,7 +48,7 @@ def _make_certificate(files: TlsFiles, hosts: list[str]) -> None:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(minutes=5))
+        .not_valid_before(now - datetime.timedelta(minutes=5))  # allows for clock skew
         .not_valid_after(now + datetime.timedelta(days=DAYS_PER_YEAR * files.generated_years))
         .add_extension(x509.SubjectAlternativeName([_alternative_name(host) for host in hosts]), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

@@ -1,4 +1,8 @@
-"""Builds the TLS configuration of a member's ports and channels, and checks and reloads its files."""
+"""Builds the TLS configuration of a member's ports and channels, and checks and reloads its files.
+
+`TlsFiles` holds the TLS settings of the client port or the peer port, and is None for a port without TLS. The functions
+named `*_problem` return a message for the operator, or "" if there is no problem.
+"""
 
 import ssl
 
@@ -11,6 +15,11 @@ from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
 
 
+def _is_self_signed(files: TlsFiles) -> bool:
+    """Return whether the member generates the certificate itself, for --auto-tls or --peer-auto-tls."""
+    return files.generated_years != 0
+
+
 def server_tls(files: TlsFiles | None) -> ServerTls | None:
     if files is None:
         return None
@@ -21,7 +30,7 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
         client_auth=files.client_auth,
         crl_file=files.crl_file,
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
-        of_its_address=files.of_its_address,
+        of_its_address=files.of_its_address,  # whether a certificate must name the address that it connects from
         versions=TlsVersions(minimum=files.minimum, maximum=files.maximum, ciphers=files.ciphers),
     )
 
@@ -31,7 +40,8 @@ def peer_port_tls(config: ServerConfig) -> ServerTls | None:
 
     With a certificate, a TCP port uses TLS even if its listen URL is http://, because peers may dial it with https://.
     """
-    if all(map(unix_path, config.listen_peer_urls)):
+    has_only_unix_sockets = all(unix_path(url) for url in config.listen_peer_urls)
+    if has_only_unix_sockets:
         return None
     return server_tls(config.peer_tls)
 
@@ -42,54 +52,60 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
         return None
     return ChannelTls(
         ca_file=files.ca_file,
+        # Without a separate client certificate, the member dials with the certificate of its peer port.
         cert_file=files.dialing_cert_file or files.cert_file,
         key_file=files.dialing_key_file or files.key_file,
         crl_file=files.crl_file,
-        verify=not files.generated_years,
+        verify=not _is_self_signed(files),  # no CA can vouch for the peers' self-signed certificates
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
         versions=TlsVersions(minimum=files.minimum, maximum=files.maximum, ciphers=files.ciphers),
     )
 
 
-def tls_problem(config: ServerConfig, front: str) -> str:
-    """Return the reason why the RPC implementation `front` cannot use the TLS settings, or "" if it can."""
-    return _port_problem(config.client_tls, "", front) or _port_problem(config.peer_tls, "peer-", front)
+def tls_problem(config: ServerConfig, rpc_implementation: str) -> str:
+    """Check that the RPC implementation, "native" or "grpcio", can use the TLS settings and files of both ports."""
+    if problem := _port_problem(config.client_tls, rpc_implementation, flag_prefix=""):
+        return problem
+    return _port_problem(config.peer_tls, rpc_implementation, flag_prefix="peer-")
 
 
-def _port_problem(files: TlsFiles | None, prefix: str, front: str) -> str:
+def _port_problem(files: TlsFiles | None, rpc_implementation: str, flag_prefix: str) -> str:
+    """Check one port. Messages name its flags with `flag_prefix`, as in --cert-file and --peer-cert-file."""
     tls = server_tls(files)
     if tls is None or files is None:
         return ""
 
-    if front == "grpcio":
-        unsupported = tls.beyond_grpcio()
-        if files.generated_years and not unsupported:
+    if rpc_implementation == "grpcio":
+        unsupported = tls.beyond_grpcio()  # describes the first setting that grpcio lacks, if any
+        if _is_self_signed(files) and not unsupported:
             unsupported = "automatically generated certificates"
         if unsupported:
             return f"--rpc=grpcio does not support {unsupported}; remove that TLS setting, or use --rpc=native"
 
-    if files.generated_years:  # the files may not exist yet
+    if _is_self_signed(files):  # the files may not exist yet
         return ""
-    return _file_problem(tls, prefix)
+    return _file_problem(tls, flag_prefix)
 
 
-def _file_problem(tls: ServerTls, prefix: str) -> str:
+def _file_problem(tls: ServerTls, flag_prefix: str) -> str:
+    """Load each of a port's files, only to find out whether that fails."""
     for path in tls.files():
         try:
             path.read_bytes()
         except OSError as error:
             return f"TLS file {path} cannot be read: {error.strerror}"
     try:
-        tls.context()
+        tls.context()  # parses the certificates and the key
     except ssl.SSLError as error:
         return (
-            f"--{prefix}cert-file, --{prefix}key-file and --{prefix}trusted-ca-file must be PEM files, whose "
-            f"key and certificate match: {error.reason or error}"
+            f"--{flag_prefix}cert-file, --{flag_prefix}key-file and --{flag_prefix}trusted-ca-file must be "
+            f"PEM files, whose key and certificate match: {error.reason or error}"
         )
     try:
-        tls.revoked()
+        tls.revoked()  # parses the revocation list
     except ValueError as error:
-        return f"--{prefix or 'client-'}crl-file: {tls.crl_file} is not a certificate revocation list: {error}"
+        flag = f"--{flag_prefix}crl-file" if flag_prefix else "--client-crl-file"
+        return f"{flag}: {tls.crl_file} is not a certificate revocation list: {error}"
     return ""
 
 
@@ -102,8 +118,8 @@ def reload_certificates(config: ServerConfig) -> None:
     if config.client_tls is None and config.peer_tls is None:
         log.info("there are no certificates to reload, and other settings need a restart", signal="SIGHUP")
         return
-    error = reload_all()
-    problem = tls_problem(config, config.rpc) or error
+    reload_error = reload_all()
+    problem = tls_problem(config, config.rpc) or reload_error  # prefer the message that names the flag or the file
     if problem:
         log.warning("new certificates cannot be read; keeping the previous ones", reason=problem, signal="SIGHUP")
     else:

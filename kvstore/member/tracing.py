@@ -39,7 +39,7 @@ MILLION: Final = 1_000_000
 FSYNCS_KEPT: Final = 1_000
 CLOSE_SECONDS: Final = 2.0  # timeout for the final export, so that an unreachable collector cannot block the exit
 TXN: Final = "/etcdserverpb.KV/Txn"
-CHANGES: Final = frozenset(("/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", TXN))
+WRITE_METHODS: Final = frozenset(("/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", TXN))
 
 
 class _Fsync(NamedTuple):
@@ -51,7 +51,7 @@ class _Fsync(NamedTuple):
 def _is_write(method: str, call: Call) -> bool:
     if method == TXN:
         return not is_read_only(TxnRequest.FromString(call.request))
-    return method in CHANGES
+    return method in WRITE_METHODS
 
 
 @final
@@ -68,7 +68,7 @@ class Tracing:
         """`last_index` and `applied_index` return the current indexes of this member's Raft log."""
         self._last_index = last_index
         self._applied_index = applied_index
-        self._samples = settings.samples_per_million > 0
+        self._starts_traces = settings.samples_per_million > 0
         self._provider = TracerProvider(
             sampler=ParentBased(TraceIdRatioBased(settings.samples_per_million / MILLION)),
             resource=Resource({"service.name": settings.service, "service.instance.id": settings.instance}),
@@ -80,7 +80,7 @@ class Tracing:
         self._epoch = time.time() - Histogram.now()  # the Unix time at which the histograms' clock was zero
         self._fsyncs: deque[_Fsync] = deque(maxlen=FSYNCS_KEPT)
         # (span, start, response time) of the writes in the entries that are being applied
-        self._applied: list[tuple[Span, float, float]] = []
+        self._answered_writes: list[tuple[Span, float, float]] = []
         FSYNCS.on_observed = self._fsync_ended
         APPLIES.on_observed = self._apply_ended
 
@@ -93,11 +93,11 @@ class Tracing:
 
     def watched(self, method: str, calls: list[Call]) -> list[Call]:
         """Return the calls, with each sampled call wrapped so that its response ends its span."""
-        return [self._watched(method, call) for call in calls]
+        return [self._wrap_if_sampled(method, call) for call in calls]
 
-    def _watched(self, method: str, call: Call) -> Call:
+    def _wrap_if_sampled(self, method: str, call: Call) -> Call:
         headers = {name: text for name in HEADERS if (text := call.text(name))}
-        if not headers and not self._samples:
+        if not headers and not self._starts_traces:
             return call
         began = Histogram.now()
         service, _, name = method.lstrip("/").partition("/")
@@ -106,7 +106,7 @@ class Tracing:
             self._propagator.extract(headers),
             SpanKind.SERVER,
             {"rpc.system": "grpc", "rpc.service": service, "rpc.method": name},
-            start_time=self._nanoseconds(began),
+            start_time=self._unix_nanoseconds(began),
         )
         if not span.is_recording():
             return call
@@ -117,13 +117,13 @@ class Tracing:
             if error is not None:
                 span.set_status(Status(StatusCode.ERROR, error.message))
             elif _is_write(method, call):
-                self._applied.append((span, began, now))
+                self._answered_writes.append((span, began, now))  # `_apply_ended` adds the parts and ends the span
                 return
-            span.end(self._nanoseconds(now))
+            span.end(self._unix_nanoseconds(now))
 
         return WatchedCall(call, on_response)
 
-    def _nanoseconds(self, moment: float) -> int:
+    def _unix_nanoseconds(self, moment: float) -> int:
         return int((self._epoch + moment) * 1e9)
 
     # Callbacks of the histograms
@@ -139,8 +139,8 @@ class Tracing:
         """
         apply_began = Histogram.now() - seconds
         index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
-        writes = self._applied
-        self._applied = []
+        writes = self._answered_writes
+        self._answered_writes = []
         for span, began, ended in writes:
             span.set_attribute("raft.index", index)
             starts = {"propose": began}
@@ -150,7 +150,7 @@ class Tracing:
             # The histogram may be updated late, which can put `apply_began` after the response.
             starts["apply"] = min(apply_began, ended)
             self._add_parts(span, starts, ended)
-            span.end(self._nanoseconds(ended))
+            span.end(self._unix_nanoseconds(ended))
 
     def _fsync_of(self, index: int, request_began: float) -> _Fsync | None:
         for fsync in self._fsyncs:
@@ -163,5 +163,5 @@ class Tracing:
         context = trace.set_span_in_context(span)
         intervals = pairwise([*starts.values(), ended])
         for name, (since, until) in zip(starts, intervals, strict=True):
-            part = self._tracer.start_span(name, context, start_time=self._nanoseconds(since))
-            part.end(self._nanoseconds(max(since, until)))
+            part = self._tracer.start_span(name, context, start_time=self._unix_nanoseconds(since))
+            part.end(self._unix_nanoseconds(max(since, until)))  # a majority may commit before this member's fsync ends

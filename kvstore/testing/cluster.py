@@ -24,7 +24,7 @@ from kvstore.testing.network import Network
 from kvstore.testing.stores import Address
 
 PORTS: Final = range(20_000, 32_000)  # below the ephemeral port range
-TRIES: Final = 20
+TRIES: Final = 20  # how many random port ranges are tried
 POLL_SECONDS: Final = 0.05
 
 
@@ -91,6 +91,7 @@ class Cluster:
         self.members = [Member(member, self._cluster) for member in self._cluster.members]
         self._network = Network({member.name: _peer_port(member) for member in self._cluster.members})
         for member in self._cluster.members:
+            # The member dials each peer through a relay of the network, which a partition can block.
             ports = self._network.ports_for(member.name)
             routes = {
                 other.peer_url: f"http://{HOST}:{ports[other.name]}"
@@ -110,7 +111,7 @@ class Cluster:
 
     def leader(self) -> Member:
         """Wait for a reachable leader and return it."""
-        leader = loop_thread().run(self._leader())
+        leader = loop_thread().run(self._wait_for_leader())
         return next(member for member in self.members if member.name == leader.name)
 
     def partition(self, *members: Member) -> None:
@@ -121,14 +122,16 @@ class Cluster:
         self._network.split([member.name for member in members])
         others = [member for member in self.members if member not in members]
         majority = others if len(others) > len(members) else members
-        loop_thread().run(self._agree({member.name for member in majority}))
+        loop_thread().run(self._wait_for_agreement({member.name for member in majority}))
 
     def heal(self) -> None:
         """Remove the partition, and wait until the running members agree on a leader."""
         self._network.split([])
-        loop_thread().run(self._agree({member.name for member in self._cluster.members if member.exit_code is None}))
+        loop_thread().run(
+            self._wait_for_agreement({member.name for member in self._cluster.members if member.exit_code is None})
+        )
 
-    async def _agree(self, names: set[str]) -> None:
+    async def _wait_for_agreement(self, names: set[str]) -> None:
         """Wait until the named members agree on a leader that is one of them."""
         async with asyncio.timeout(START_SECONDS):
             while True:
@@ -137,7 +140,7 @@ class Cluster:
                     return
                 await asyncio.sleep(POLL_SECONDS)
 
-    async def _leader(self) -> LocalMember:
+    async def _wait_for_leader(self) -> LocalMember:
         async with asyncio.timeout(START_SECONDS):
             while True:
                 await self._cluster.poll()
@@ -164,6 +167,7 @@ class Cluster:
 
 
 def _have_own_leader(members: list[LocalMember]) -> bool:
+    """Return whether all these members report the same leader, and that leader is one of them."""
     leader_ids = set()
     for member in members:
         if member.status is None:

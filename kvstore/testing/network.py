@@ -32,7 +32,7 @@ class Network:
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
         )
-        self._ports: dict[str, dict[str, int]] = json.loads(self._request(""))
+        self._ports: dict[str, dict[str, int]] = json.loads(self._read_response())
 
     def ports_for(self, name: str) -> dict[str, int]:
         """Return, by member name, the relay port through which the member `name` reaches each other member."""
@@ -40,20 +40,19 @@ class Network:
 
     def split(self, names: Iterable[str]) -> None:
         """Partition the named members from the others. An empty list removes the partition."""
-        self._request(json.dumps(list(names)))
-
-    def _request(self, line: str) -> str:
         assert self._process.stdin is not None
+        print(json.dumps(list(names)), file=self._process.stdin, flush=True)
+        self._read_response()  # waits until the partition is in effect
+
+    def _read_response(self) -> str:
         assert self._process.stdout is not None
-        if line:
-            print(line, file=self._process.stdin, flush=True)
         response = self._process.stdout.readline()
         if not response:
             raise RuntimeError("the network relay process exited; see its stderr")
         return response
 
     def close(self) -> None:
-        self._process.communicate()
+        self._process.communicate()  # closes the process's stdin, which makes it exit
 
 
 @final
@@ -91,7 +90,7 @@ class Relay:
                 await self._open.wait()
                 writer.write(data)
                 await writer.drain()
-        await self._open.wait()
+        await self._open.wait()  # a partition also holds back the end of the connection
         writer.close()
 
 
@@ -102,14 +101,16 @@ async def run(ports: dict[str, int]) -> None:
     relay_ports: dict[str, dict[str, int]] = {name: {} for name in ports}
     for source, target in permutations(ports, 2):
         relay = relays[source, target] = Relay(ports[target])
-        server = await asyncio.start_server(relay.serve, HOST, 0)
+        server = await asyncio.start_server(relay.serve, HOST, port=0)  # any free port
         servers.append(server)
-        relay_ports[source][target] = server.sockets[0].getsockname()[1]
+        _host, port = server.sockets[0].getsockname()
+        relay_ports[source][target] = port
     print(json.dumps(relay_ports), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
         partitioned = set(json.loads(line))
         for (source, target), relay in relays.items():
-            relay.set_open((source in partitioned) == (target in partitioned))
+            are_on_same_side = (source in partitioned) == (target in partitioned)
+            relay.set_open(are_on_same_side)
         print("done", flush=True)
 
     for server in servers:

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final, Self, final
 
 PRESTARTED: Final = 4  # the number of stores kept ready, for tests that finish faster than a store starts
-MEMORY: Final = Path("/dev/shm")  # a RAM disk for the stores' data, so that tests do not wait for a real disk
-MEMORY_BYTES: Final = 1 << 30  # the free space required to use MEMORY
+RAM_DISK: Final = Path("/dev/shm")  # a RAM disk for the stores' data, so that tests do not wait for a real disk
+RAM_DISK_FREE_BYTES: Final = 1 << 30  # the free space required to use RAM_DISK
 GC_THRESHOLDS: Final = (10_000, 5, 5)  # with Python's defaults, garbage collection takes a tenth of the startup time
 
 
@@ -46,6 +46,8 @@ class Address(str):
 class Stores:
     """Controls the process that runs the stores."""
 
+    _process: subprocess.Popen[str]  # started by `__enter__`
+
     def __enter__(self) -> Self:
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "kvstore.testing.stores"],
@@ -67,7 +69,7 @@ class Stores:
         return Address(address)
 
     def __exit__(self, *_: object) -> None:
-        self._process.communicate()
+        self._process.communicate()  # closes the process's stdin, which makes it exit
 
 
 def main() -> None:
@@ -80,22 +82,22 @@ def main() -> None:
         member.start()
         return member
 
-    if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES:
-        tempfile.tempdir = str(MEMORY)
+    if RAM_DISK.is_dir() and shutil.disk_usage(RAM_DISK).free >= RAM_DISK_FREE_BYTES:
+        tempfile.tempdir = str(RAM_DISK)
     gc.set_threshold(*GC_THRESHOLDS)
-    with ThreadPoolExecutor(PRESTARTED + 1) as threads:
-        used: Member | None = None
+    with ThreadPoolExecutor(PRESTARTED + 1) as threads:  # the extra thread stops the previous store
+        in_use: Member | None = None
         ready = deque(threads.submit(start) for _ in range(PRESTARTED))
         for _ in sys.stdin:
-            if used is not None:
-                threads.submit(used.stop)
-            used = ready.popleft().result()
-            print(used.address, flush=True)
+            if in_use is not None:
+                threads.submit(in_use.stop)
+            in_use = ready.popleft().result()
+            print(in_use.address, flush=True)
             ready.append(threads.submit(start))
         for unused in ready:
             unused.result().stop()
-        if used is not None:
-            used.stop()
+        if in_use is not None:
+            in_use.stop()
 
 
 if __name__ == "__main__":

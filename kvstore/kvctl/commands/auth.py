@@ -8,10 +8,7 @@ import typer
 from kvstore.client.errors import ClientError, PreconditionFailed
 from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_NOT_EXIST
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import (
-    escaped,
-    say,
-)
+from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.printers import response_json
 from kvstore.kvctl.session import Session, SimpleOrJson
 
@@ -38,9 +35,10 @@ async def auth_enable(session: SimpleOrJson) -> None:
         if error.message != ROOT_ROLE_NOT_EXIST.message:
             raise
         try:
+            # The user root lacks the root role, which may or may not exist.
             await client.auth.role_add("root")
-        except PreconditionFailed as exists:
-            if exists.message != ROLE_EXISTS.message:
+        except PreconditionFailed as role_error:
+            if role_error.message != ROLE_EXISTS.message:
                 raise
         await client.auth.user_grant_role("root", "root")
         header = await client.auth.enable()
@@ -96,22 +94,23 @@ async def auth_workers(
     needed = "readwrite" if access.workers_need_write else "read"
     session.show({"workers": needed, "queue_readers": access.queue_readers}, f"Workers need {needed} on their queues")
     if access.queue_readers and access.workers_need_write:
-        say(f"These users may only read some queues, and cannot run their workers: {_readers(access)}")
-    _warn(access)
+        say(f"These users may only read some queues, and cannot run their workers: {_reader_names(access)}")
+    _warn_if_readers_can_work(access)
 
 
 async def warn_of_readers(session: Session) -> None:
+    """Warn if users who may only read a queue can also take and complete its tasks."""
     with suppress(ClientError):  # etcd and older members have no such setting, and `auth status` needs no user
-        _warn(await session.client.auth.access())
+        _warn_if_readers_can_work(await session.client.auth.access())
 
 
-def _warn(access: "Access") -> None:
+def _warn_if_readers_can_work(access: "Access") -> None:
     if access.queue_readers and not access.workers_need_write:
         say(
             f"warning: these users can take and complete the tasks of queues that they may only read: "
-            f"{_readers(access)}. Grant readwrite to the real workers, and run `kvctl auth workers readwrite`."
+            f"{_reader_names(access)}. Grant readwrite to the real workers, and run `kvctl auth workers readwrite`."
         )
 
 
-def _readers(access: "Access") -> str:
+def _reader_names(access: "Access") -> str:
     return ", ".join(map(escaped, access.queue_readers))

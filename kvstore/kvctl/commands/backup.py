@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.client.types import SnapshotPart
 
 TITLES: Final = ("FILE", "TIME", "REVISION", "SIZE", "CLUSTER", "MEMBER", "NOTE")
-_INTERNAL_FIELDS: Final = ("files", "lineage", "keys", "job", "attempt")
+_INTERNAL_FIELDS: Final = ("files", "lineage", "keys", "job", "attempt")  # header fields that -w json omits
 
 KeyFile: TypeAlias = Annotated[
     Path | None,
@@ -56,12 +56,12 @@ async def backup_create(
         raise usage("backup create writes a local file; to write to a URL, see `kvctl job run --help`")
     path = Path(file)
     with reported(file):
-        key = read_key(key_file)
+        encryption_key = read_key(key_file)
         check_output(path, key_file)
         with disk.replacing(path) as out:
             async with aclosing(session.client.backup()) as parts:
-                header = await _download(parts, out, path.parent, key)
-            backup = Listed(file, out.tell(), header, key is not None)
+                header = await _download(parts, out, path.parent, encryption_key)
+            backup = Listed(file, out.tell(), header, encryption_key is not None)
     if not header.is_current:
         say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
     _print_result(session, "Backup saved at", backup)
@@ -84,14 +84,18 @@ def _is_stream(path: Path) -> bool:
     return path.exists() and not path.is_file() and not path.is_dir()
 
 
-async def _download(parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, key: bytes | None) -> Header:
+async def _download(
+    parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, encryption_key: bytes | None
+) -> Header:
+    """Write the streamed backup to `out`, which is a file in `folder`, and return the backup's header."""
     try:
         with warnings.catch_warnings():  # kvctl has its own warning, which also covers members of earlier releases
             warnings.filterwarnings("ignore", "the member could not reach a majority")
-            first = await anext(parts)
+            first_part = await anext(parts)
     except Unimplemented:
         raise Failure("this member cannot create complete backups; upgrade it, or use `kvctl snapshot save`") from None
-    recoder = Recoder(first.blob, "the received backup", KIND, key)
+    # The recoder turns the received stream into the file's bytes, which are encrypted if there is a key.
+    recoder = Recoder(first_part.blob, "the received backup", KIND, encryption_key)
     header = Header.from_json(recoder.header)
     remaining = header.store_bytes
     disk.check_room(folder, remaining)
@@ -154,18 +158,20 @@ async def backup_verify(
                     archive.verify(progress.advance)
     if keys and not archive.is_encrypted:
         say(f"Warning: {file} is not encrypted, so the key does not prove who wrote it.")
-    _print_result(session, "Verified", Listed(file, archive.decoder.offset, archive.header, archive.is_encrypted))
+    file_size = archive.decoder.offset  # the decoder has read the whole file
+    _print_result(session, "Verified", Listed(file, file_size, archive.header, archive.is_encrypted))
 
 
 def _is_folder(location: str) -> bool:
+    """Return whether the location is a folder. For a URL, this may query the object store."""
     bucket = Bucket(location)
-    if bucket.folder is not None:
+    if bucket.folder is not None:  # a local path
         return bucket.folder.is_dir()
     if location.endswith(".db"):
         return False
     try:
-        is_backup(location)
-    except Transient:
+        is_backup(location)  # a probe: it raises if there is no file to read
+    except Transient:  # a temporary failure says nothing about the location
         raise
     except BucketError:  # try it as a folder; if the object store is down, the listing will report that
         return True
@@ -201,13 +207,14 @@ async def backup_list(
 
 
 def _print_result(session: Session, what: str, backup: Listed) -> None:
-    name, time, revision, bytes_, _, _, note = _columns(backup)
-    session.show(_json(backup), joined(", ", f"{what} {name}: revision {revision}", f"taken {time}", bytes_, note))
+    name, time, revision, size_text, _cluster, _member, note = _columns(backup)
+    session.show(_json(backup), joined(", ", f"{what} {name}: revision {revision}", f"taken {time}", size_text, note))
 
 
 def _columns(backup: Listed) -> list[str]:
+    """Return the cells under TITLES."""
     header = backup.header
-    if header is None:
+    if header is None:  # the file is unreadable, or is a snapshot
         row = [
             backup.name,
             "unknown",
@@ -223,7 +230,7 @@ def _columns(backup: Listed) -> list[str]:
             notes.append("encrypted")
         if not header.is_current:
             notes.append("taken without a majority")
-        time = iso_time(header.time_ns).partition(".")[0] + "Z"
+        time = iso_time(header.time_ns).partition(".")[0] + "Z"  # in whole seconds
         row = [backup.name, time, str(header.revision), size(backup.size), f"{header.cluster_id:x}", header.member]
         row.append(", ".join(notes))
     return [escaped(cell) for cell in row]

@@ -1,4 +1,11 @@
-"""`kvctl check`: compare the keys of all members, and repair those that differ."""
+"""`kvctl check`: compare the keys of all members, and repair those that differ.
+
+The result for a member is a row: a dict whose keys are among TITLES. Three of them are present only after a finding:
+
+    wrong    the first keys in which the member differs from the majority
+    alarm    "CORRUPT", if the member has that alarm
+    error    why the member could not be compared
+"""
 
 import sys
 from collections.abc import Iterable
@@ -41,21 +48,21 @@ async def check(
 
     kvctl check --repair
     """
-    rows, disputed = await _compare(session.client)
+    rows, disputed_keys = await _compare(session.client)
     for alarm in (await session.client.alarms()).alarms:
         if alarm.type == "CORRUPT" and alarm.member_id in rows:
             rows[alarm.member_id]["alarm"] = alarm.type
-    corrupt = [member for member, row in rows.items() if _is_corrupt(row)]
+    corrupt_ids = [member for member, row in rows.items() if _is_corrupt(row)]
     if repair:
-        await _repair(session.client, corrupt)
+        await _repair(session.client, corrupt_ids)
     _print_members(session, rows.values())
 
-    if disputed:
+    if disputed_keys:
         raise Failure(
-            f"the members' data differs, and no majority agrees on {_text(disputed)}: "
+            f"the members' data differs, and no majority agrees on {_cell_text(disputed_keys)}: "
             "compare `kvctl get --consistency=s` of each member, and keep the one that is right"
         )
-    if corrupt:
+    if corrupt_ids:
         if repair:
             say("the corrupt members are being repaired; `kvctl check` shows when the repair is done")
             return
@@ -79,7 +86,7 @@ def _print_members(session: Session, rows: Iterable[dict[str, Any]]) -> None:
     for row in rows:
         wrong_keys = [base64_text(key) for key in row.get("wrong", [])]
         document.append(row | {"wrong": wrong_keys})
-        texts.append({title: _text(value) for title, value in row.items()})
+        texts.append({title: _cell_text(value) for title, value in row.items()})
     write_labelled(session, document, texts, TITLES)
 
 
@@ -97,24 +104,24 @@ def _labelled_line(row: dict[str, str]) -> str:
 
 
 async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[bytes]]:
-    """Return a row per member, and the keys on which no majority agrees."""
+    """Compare the keys part by part. Return the rows by member ID, and the keys on which no majority agrees."""
     from kvstore.pb.peer_pb2 import CheckRequest
     from kvstore.pb.peer_pb2_grpc import PeersStub
 
     rows: dict[int, dict[str, Any]] = {}
-    disputed: list[bytes] = []
-    key = b""
-    revision = 0
-    while key or not rows:
+    disputed_keys: list[bytes] = []
+    key = b""  # where the next part starts; empty before the first part and after the last
+    revision = 0  # the first part is compared at the current revision, which the later parts reuse
+    while key or not rows:  # there are no rows before the first part
         request = CheckRequest(key=key, revision=revision)
         part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, PART_SECONDS)
         key = part.next_key
         revision = part.revision
-        disputed += part.disputed
+        disputed_keys += part.disputed
         for result in part.members:
             name = result.member.name or f"{result.member.ID:x}"
             row = rows.setdefault(result.member.ID, {"member": name, "hash": 0})
-            row["hash"] = crc32(result.hash.to_bytes(4, "big"), row["hash"])
+            row["hash"] = crc32(result.hash.to_bytes(4, "big"), row["hash"])  # combines the hashes of the parts
             row["revision"] = revision
             row["compact_revision"] = part.compact_revision
             if result.wrong:
@@ -123,13 +130,13 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
                 row["error"] = result.error
         if key:
             _show_progress(f"compared up to {quote(key[:60])}")
-    _show_progress("")
+    _show_progress("")  # clears the line
 
     for row in rows.values():
         if "error" in row:  # some of the member's keys were not hashed, so its hash is meaningless
             for title in ("hash", "revision", "compact_revision"):
                 del row[title]
-    return rows, disputed
+    return rows, disputed_keys
 
 
 def _show_progress(text: str) -> None:
@@ -148,5 +155,5 @@ async def _repair(client: "Client", members: list[int]) -> None:
         )
 
 
-def _text(value: Any) -> str:
+def _cell_text(value: Any) -> str:
     return " ".join(map(quote, value)) if isinstance(value, list) else escaped(str(value))

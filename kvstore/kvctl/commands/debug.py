@@ -1,4 +1,8 @@
-"""`kvctl debug`: inspect a member's files and Raft traces offline."""
+"""`kvctl debug`: inspect a member's files and Raft traces offline.
+
+kvstore.debug returns dicts, which `-w json` prints as they are. This module formats them as lines. A position in the
+log is written INDEX@TERM.
+"""
 
 import os
 import sys
@@ -67,7 +71,7 @@ async def debug_log(
 def _log_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
     for name, value in summary.items():
         if name == "configuration":
-            yield f"# {name:<14} {_fields(value)}"
+            yield f"# {name:<14} {_flat_pairs(value)}"
         elif name != "problems":
             yield f"# {name:<14} {value}"
 
@@ -84,23 +88,24 @@ def _entry_lines(entry: dict[str, Any]) -> Iterator[str]:
     yield f"{position:<12} {entry['kind']:<13} {entry['bytes']:>7} B  {entry.get('time', '')}{note}".rstrip()
     for request in entry.get("requests", ()):
         origin = " ".join(f"{name}={value}" for name, value in request["by"].items())
-        fields = _pairs({name: value for name, value in request.items() if name not in ("op", "by")})
+        fields = _nested_pairs({name: value for name, value in request.items() if name not in ("op", "by")})
         yield f"    {request['op']:<14} {fields}   [{origin}]"
     if "configuration" in entry:
-        yield f"    {_fields(entry['configuration'])}   [{_pairs(entry['change'])}]"
+        yield f"    {_flat_pairs(entry['configuration'])}   [{_nested_pairs(entry['change'])}]"
     if "undecoded" in entry:
         yield f"    cannot be decoded: {entry['undecoded']}"
 
 
-def _pairs(fields: dict[str, Any]) -> str:
-    return " ".join(f"{name}={_shown(value)}" for name, value in fields.items())
+def _nested_pairs(fields: dict[str, Any]) -> str:
+    """Format fields that may be nested, as in `key=a puts=[{key=b}, {key=c}]`."""
+    return " ".join(f"{name}={_value_text(value)}" for name, value in fields.items())
 
 
-def _shown(value: Any) -> str:
+def _value_text(value: Any) -> str:
     if isinstance(value, dict):
-        return "{" + _pairs(value) + "}"
+        return "{" + _nested_pairs(value) + "}"
     if isinstance(value, list):
-        return "[" + ", ".join(map(_shown, value)) + "]"
+        return "[" + ", ".join(map(_value_text, value)) + "]"
     if isinstance(value, str) and " " in value:
         return f'"{value}"'
     return str(value)
@@ -136,7 +141,7 @@ async def debug_state(
             if keys:
                 for key in state.keys(store, os.fsencode(prefix), show_values):
                     metadata = {name: value for name, value in key.items() if name != "key"}
-                    session.show(key, f"{key['key']}   {_fields(metadata)}")
+                    session.show(key, f"{key['key']}   {_flat_pairs(metadata)}")
     except (NotThere, state.StoreError) as error:
         raise Failure(str(error)) from None
 
@@ -145,16 +150,17 @@ def _state_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
     for name in ("path", "applied", "revision", "compact_revision", "cluster"):
         yield f"# {name:<24} {summary[name]}"
     for member in summary["members"]:
-        yield f"# {'member':<24} {_fields(member)}"
+        yield f"# {'member':<24} {_flat_pairs(member)}"
     for removed in summary["removed"]:
         yield f"# {'removed member':<24} {removed}"
     for lease in summary["leases"]:
-        yield f"# {'lease':<24} {_fields(lease)}"
+        yield f"# {'lease':<24} {_flat_pairs(lease)}"
     for kind, count in summary["rows"].items():
         yield f"# {kind:<24} {count:,} rows"
 
 
-def _fields(fields: dict[str, Any]) -> str:
+def _flat_pairs(fields: dict[str, Any]) -> str:
+    """Format fields that are scalars or lists of text, as in `voters=1,2 learners=3`."""
     pairs = []
     for name, value in fields.items():
         text = ",".join(value) if isinstance(value, list) else value

@@ -1,4 +1,8 @@
-"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines, init and verification."""
+"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines, init and verification.
+
+Members ship their log to such a destination, for point-in-time recovery. A timeline is the shipped history of one
+cluster: base backups, and the log that follows them. The catalog lists a destination's timelines.
+"""
 
 import math
 import stat
@@ -91,13 +95,14 @@ async def backup_init(
     from kvstore.backup.complete.identity import initialize
 
     with reported(folder):
-        path = Bucket(folder).folder
+        path = Bucket(folder).folder  # None for an object store
         if path is None or path.is_file():
             raise Failure(f"{escaped(folder)} is not a directory")
         initialize(path)
         status = path.stat()
         others_may_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-        if status.st_uid == 0 and not others_may_write:
+        is_owned_by_root = status.st_uid == 0
+        if is_owned_by_root and not others_may_write:
             say(f"Warning: only root can write to {escaped(str(path))}; if the members run as another user, chown it")
     session.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
 
@@ -122,7 +127,7 @@ async def backup_timelines(
         raise Failure(f"{escaped(catalog.location)} has no shipped log")
     rows = [timeline.columns() for timeline in catalog.timelines]
     _show_rows(session, list(map(_timeline_json, catalog.timelines)), TITLES, rows)
-    if advice := _choice_needed(catalog):
+    if advice := _ambiguity_warning(catalog):
         say(f"Warning: {advice}")
 
 
@@ -140,7 +145,8 @@ def _timeline_json(timeline: "Summary") -> dict[str, Any]:
     }
 
 
-def _choice_needed(catalog: "Catalog") -> str:
+def _ambiguity_warning(catalog: "Catalog") -> str:
+    """Return a warning if a restore could not choose a timeline by itself, or else ""."""
     problem = catalog.choice_needed()
     if not problem:
         return ""
@@ -161,7 +167,8 @@ def verify_destination(
     bucket = Bucket(destination)
     catalog = read_catalog(destination)
     files = list_backups(bucket)
-    timelines = [catalog.choose()] if catalog.named else catalog.timelines
+    is_one_timeline = bool(catalog.named)  # the user gave the folder of a single timeline
+    timelines = [catalog.choose()] if is_one_timeline else catalog.timelines
     if not files and not timelines:
         raise Failure(f"{escaped(bucket.location)} has no backups and no shipped log")
 
@@ -170,14 +177,15 @@ def verify_destination(
         verifier = Verifier(keys, is_deep=is_deep, on_progress=bar.advance)
         for file in files:
             verifier.backup_file(bucket, file)
+        # Verifying a timeline returns the spans of time that can be restored from it.
         spans = [(timeline.name, span) for timeline in timelines for span in verifier.timeline(catalog, timeline)]
 
     findings = verifier.findings
     try:
-        verifier.publish(catalog, deletes=deletes)
+        verifier.publish(catalog, deletes=deletes)  # marks the corrupt files for the members, or deletes them
     except BucketError as error:
         findings.warnings.append(f"the members were not told the result; repeat this with write permission: {error}")
-    if advice := _choice_needed(catalog):
+    if advice := _ambiguity_warning(catalog):
         findings.warnings.append(advice)
 
     if session.is_json:

@@ -52,7 +52,7 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
     statuses = [(url, status) for url, status in responses if isinstance(status, Status)]
     if session.write_out is WriteOut.FIELDS:
         for url, status in statuses:
-            _status_fields(url, status)
+            _write_status_fields(url, status)
     else:
         document = [{"Endpoint": url, "Status": _status_json(status)} for url, status in statuses]
         session.show_rows(document, STATUS_TITLES, [_status_row(url, status) for url, status in statuses])
@@ -68,6 +68,7 @@ async def _say_shipping(session: Session, url: str) -> None:
         async with session.new_client((url,)) as client:
             reports = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
         if reports:
+            # A failure ranks first, then a stale log, then the active shipper before a standby, and then the lag.
             worst = max(
                 reports, key=lambda report: (report.problem, report.is_stale, not report.is_standby, report.lag)
             )
@@ -107,7 +108,7 @@ def _status_json(status: Status) -> dict[str, Any]:
     )
 
 
-def _status_fields(url: str, status: Status) -> None:
+def _write_status_fields(url: str, status: Status) -> None:
     header_fields(status.header, Version=status.version.encode(), DBSize=status.db_size, Leader=status.leader)
     write_fields(IsLearner=status.is_learner, RaftIndex=status.raft_index, RaftTerm=status.raft_term)
     errors = " ".join(quote(error.encode()) for error in status.errors)
@@ -122,10 +123,10 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
 
     kvctl endpoint health --cluster
     """
-    urls, unpublished = await all_targets(session, cluster)
+    urls, members_without_url = await all_targets(session, cluster)
 
     probes = await asyncio.gather(*[_probe(session, url) for url in urls])
-    probes += [_Probe(member, duration(0), UNPUBLISHED) for member in unpublished]
+    probes += [_Probe(url=member, took=duration(0), error=UNPUBLISHED) for member in members_without_url]
     _print_health(session, probes)
     if any(probe.error for probe in probes):
         raise Failure("unhealthy cluster; see `kvctl endpoint status --cluster`")
@@ -137,7 +138,7 @@ async def _probe(session: Session, url: str) -> _Probe:
     # The client gets only this endpoint, so that no other member can respond in its place.
     async with session.new_client((url,)) as client:
         try:
-            await client.get("health")
+            await client.get("health")  # any linearizable read needs a quorum; the key need not exist
             response = await client.alarms()
             error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in response.alarms)
         except PermissionDenied:

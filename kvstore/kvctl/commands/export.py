@@ -47,23 +47,24 @@ async def export(
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     warn = Warnings()
-    total = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
-    revision = rev or total.header.revision
-    key_with_ttl = await session.client.find_ttl(raw_prefix)
-    is_lines = destination.suffix == ".jsonl"
-    if key_with_ttl and not is_lines:
+    counted = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
+    revision = rev or counted.header.revision
+    key_with_ttl = await session.client.find_ttl(raw_prefix)  # the first such key, or None
+    is_jsonl = destination.suffix == ".jsonl"
+    if key_with_ttl and not is_jsonl:
         warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(key_with_ttl))
     elif rev:
-        kept = "; keys have the TTLs that they have now" if key_with_ttl else ""
-        warn(f"any TTLs that keys had at revision {rev} are not exported{kept}")
+        addition = "; keys have the TTLs that they have now" if key_with_ttl else ""
+        warn(f"any TTLs that keys had at revision {rev} are not exported{addition}")
 
+    # `find_ttl` sees only the current keys, so it cannot rule out TTLs at an earlier revision.
     may_have_ttls = bool(key_with_ttl or rev)
-    kvs = _keys(session.client, raw_prefix, revision, is_lines and may_have_ttls, warn)
-    with Progress("export", total.count) as progress:
-        if is_lines:
-            count = await to_lines(destination, kvs, len(raw_prefix), progress)
+    kvs = _read_keys(session.client, raw_prefix, revision, with_ttls=is_jsonl and may_have_ttls, warn=warn)
+    with Progress("export", counted.count) as progress:
+        if is_jsonl:
+            count = await _write_jsonl(destination, kvs, len(raw_prefix), progress)
         else:
-            count = await to_folder(destination, kvs, raw_prefix, left_out, progress)
+            count = await _write_folder(destination, kvs, raw_prefix, left_out, progress)
     document = {"exported": count, "revision": revision, "left_out": left_out.reasons}
     session.show(document, f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:
@@ -72,7 +73,7 @@ async def export(
         )
 
 
-async def _keys(client: "Client", prefix: bytes, revision: int, with_ttls: bool, warn: Warnings) -> Keys:
+async def _read_keys(client: "Client", prefix: bytes, revision: int, with_ttls: bool, warn: Warnings) -> Keys:
     async for page in pages(client, prefix, revision):
         deadlines = await read_deadlines(client, [kv.key for kv in page]) if with_ttls else {}
         for kv in page:
@@ -84,8 +85,8 @@ async def _keys(client: "Client", prefix: bytes, revision: int, with_ttls: bool,
             yield kv, deadlines.get(kv.key)
 
 
-async def to_lines(file: Path, kvs: Keys, prefix_length: int, progress: Progress) -> int:
-    """Write the keys without their prefix, so that they can be imported under another prefix."""
+async def _write_jsonl(file: Path, kvs: Keys, prefix_length: int, progress: Progress) -> int:
+    """Write the keys and return their number. The prefix is cut off, so that an import can give them another."""
     count = 0
     with replacing(str(file)) as out:
         async for kv, deadline in kvs:
@@ -99,7 +100,8 @@ async def to_lines(file: Path, kvs: Keys, prefix_length: int, progress: Progress
     return count
 
 
-async def to_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
+async def _write_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
+    """Write a file for each key, and return the number of files. Skipped keys are added to `left_out`."""
     real_root = _make_root(root)
     count = 0
     warn = Warnings()

@@ -1,4 +1,7 @@
-"""`kvctl feature-level`: show or raise the cluster's feature level."""
+"""`kvctl feature-level`: show or raise the cluster's feature level.
+
+The feature level determines which features the members may use. It can rise only once all members support them.
+"""
 
 from typing import Annotated
 
@@ -47,13 +50,14 @@ async def feature_level(
         raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
     session.show({"level": level}, f"feature level: {level}")
     if level < levels.NEWEST:
-        await _explain(session)
+        await _say_whether_level_is_held(session)
 
 
-async def _explain(session: Session) -> None:
+async def _say_whether_level_is_held(session: Session) -> None:
     try:
         await session.client.check_feature_level(levels.NEWEST)
     except UpgradeRequired as error:
+        # A current member's message has the form "... yet: REASON", which may be in parentheses.
         _, has_reason, reason = error.message.partition(" yet: ")
         reason = reason.removesuffix(")") if has_reason else "this member runs an older release"
         say(f"The level stays as it is: {reason}")

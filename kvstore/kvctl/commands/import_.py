@@ -92,39 +92,41 @@ async def import_(
         raise Failure(f"{source}: no such file or directory; check the path")
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
-    reading = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty, document)
-    records = Source(source, raw_prefix, reading, max_request_bytes, skip_invalid, left_out)
+    options = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty, document)
+    records = Source(source, raw_prefix, options, max_request_bytes, skip_invalid, left_out)
 
     with records.checked() as (items, total):
         if dry_run:
-            _preview(session, items, reading.format or "directory")
+            _preview(session, items, options.format or "directory")  # checking a file has set its format
         else:
             open_journal = Journal(journal or default_path(source, raw_prefix))
             finished = False
             try:
                 with (acked or Path(os.devnull)).open("wb") as acked_file:
-                    run = Import(session.client, open_journal, acked_file, left_out, retry_seconds)
-                    await _put(run, raw_prefix, resume, items, total, concurrency)
+                    importer = Import(session.client, open_journal, acked_file, left_out, retry_seconds)
+                    await _put(importer, raw_prefix, resume, items, total, concurrency)
                 finished = True
             finally:
-                open_journal.close(finished)
-            counts = {"acknowledged": run.acknowledged, "resumed": run.resumed, "left_out": left_out.reasons}
-            session.show(counts, run.tally())
+                open_journal.close(finished)  # an unfinished import keeps its journal, so that it can resume
+            counts = {"acknowledged": importer.acknowledged, "resumed": importer.resumed, "left_out": left_out.reasons}
+            session.show(counts, importer.tally())
     if left_out.reasons:
         raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
 
 
-async def _put(run: Import, prefix: bytes, resume: bool, items: Iterator[Item], total: int, concurrency: int) -> None:
+async def _put(
+    importer: Import, prefix: bytes, resume: bool, items: Iterator[Item], total: int, concurrency: int
+) -> None:
     try:
-        await run.prepare(prefix, resume)
+        await importer.prepare(prefix, resume)
         with Progress("import", total) as progress, ungrouped():
-            await run.put_all(items, concurrency, progress)
+            await importer.put_all(items, concurrency, progress)
     except errors.ClientError as error:
         failure = explain(error)
-        raise Failure(f"{failure}; {run.tally()}; run the same command again to continue", failure.code) from None
+        raise Failure(f"{failure}; {importer.tally()}; run the same command again to continue", failure.code) from None
 
 
-def _preview(session: Session, items: Iterator[Item], kind: str) -> None:
+def _preview(session: Session, items: Iterator[Item], format_name: str) -> None:
     count = total_bytes = 0
     for item in items:
         count += 1
@@ -136,4 +138,4 @@ def _preview(session: Session, items: Iterator[Item], kind: str) -> None:
             rest = f"... ({size(item.size)})" if item.size > PREVIEW_BYTES else ""
             write(f"{quote(item.key)} = {quote(value[:PREVIEW_BYTES])}{rest}")
     if not session.is_json:
-        write(f"would import {count} keys ({size(total_bytes)}), read as {kind}; nothing was written")
+        write(f"would import {count} keys ({size(total_bytes)}), read as {format_name}; nothing was written")

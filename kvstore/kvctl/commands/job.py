@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for the job to complete
 START_SECONDS: Final = 20.0  # how long to wait for a member to start the job
+KEEP_ALL: Final = 0  # the value of --keep that deletes no backup
 
 
 class Job(StrEnum):
@@ -61,20 +62,21 @@ async def job_run(
 
     row = _result(task)
     texts = {title: escaped(str(value)) for title, value in row.items()}
-    write_labelled(session, [row], [texts], titles=row)
+    write_labelled(session, [row], [texts], titles=row.keys())
     if "error" in row:
         raise Failure(f"{job}: no member completed the job")
 
 
 async def _default_keep(client: "Client") -> int:
-    """Return how many backups to keep, so that none is deleted that a schedule keeps. 0 keeps all."""
+    """Return how many backups to keep, so that none is deleted that a schedule keeps."""
     counts = [BACKUPS_KEPT]
     for schedule in await client.tasks.schedules():
         if schedule.queue == BACKUP_QUEUE:
-            with suppress(ValueError, TypeError, AttributeError):  # such a schedule takes no backups
+            with suppress(ValueError, TypeError, AttributeError):  # a schedule with invalid arguments takes no backups
+                # The payload holds the job's arguments, of which `keep` is the first: [[30], {}] or [[], {"keep": 30}].
                 args, kwargs = json.loads(schedule.payload or b"[[], {}]")
                 counts.append(int(args[0] if args else kwargs.get("keep", BACKUPS_KEPT)))
-    return 0 if 0 in counts else max(counts)
+    return KEEP_ALL if KEEP_ALL in counts else max(counts)
 
 
 async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any]) -> "TaskInfo":

@@ -1,4 +1,8 @@
-"""The subcommands that read and write keys: put, get, del, txn and watch."""
+"""The subcommands that read and write keys: put, get, del, txn and watch.
+
+A range is a first key and an exclusive end, which is None for a single key. `os.fsencode` recovers the exact bytes of
+an argument. The annotation `NoTable` is a `Session` that refuses `-w table`.
+"""
 
 import os
 import sys
@@ -38,7 +42,9 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
+_OPEN_END: Final = b"\0"  # in etcd's API, the end of a range that has no upper bound
+
+WATCH_PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
     WriteOut.SIMPLE: printers.watch_simple,
     WriteOut.JSON: printers.watch_json,
     WriteOut.FIELDS: printers.watch_fields,
@@ -77,7 +83,7 @@ async def put(
         raise usage("put: give either a value or --ignore-value")
     if keep_ttl and ttl is not None:
         raise usage("put: give either --ttl or --keep-ttl")
-    lease_number = lease_id(lease)
+    lease_number = lease_id(lease)  # 0 means no lease
     ttl_seconds = parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
     result = await session.client.put(
@@ -150,14 +156,14 @@ async def get(
         raise usage("get: --consistency=s accepts data of any age; omit either --max-staleness or --consistency")
     if print_value_only and session.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
-    first, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
-    is_unsorted_range = end and not (sort_by or order)
+    first_key, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
+    is_unsorted_range = end is not None and not sort_by and not order
     if only_readable and not is_unsorted_range:
         raise usage("get: --only-readable needs a range of keys, and cannot be sorted")
 
     read = partial(_get_readable, session.client) if only_readable else session.client.get
     result = await read(
-        first,
+        first_key,
         end,
         revision=rev,
         limit=limit,
@@ -189,27 +195,29 @@ async def _get_readable(
     """Read the parts of a range that the user may read, all at one revision."""
     first_part, *other_parts = await _readable_parts(client, key, end)
     result = await client.get(*first_part, revision=revision, limit=limit, **options)
-    revision = revision or result.header.revision
+    revision = revision or result.header.revision  # 0 means the latest, so keep to the first part's revision
     for part in other_parts:
-        addition = await client.get(*part, revision=revision, limit=limit, **options)
-        kvs = result.kvs + addition.kvs
-        has_more = result.more or addition.more
+        part_result = await client.get(*part, revision=revision, limit=limit, **options)
+        kvs = result.kvs + part_result.kvs
+        has_more = result.more or part_result.more
         if limit > 0 and len(kvs) > limit:
             kvs = kvs[:limit]
             has_more = True
-        result = GetResult(result.header, kvs, has_more, result.count + addition.count)
+        result = GetResult(result.header, kvs, has_more, result.count + part_result.count)
     return result
 
 
 async def _readable_parts(client: "Client", key: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
+    """Fetch the user's permissions, and return the (first key, end) of each readable part of the range."""
     from kvstore.auth.ranges import Ranges
 
     access = await client.auth.access()
     readable = Ranges([range_bounds(*permitted) for permitted in access.readable])
-    parts = list(readable.within(*range_bounds(key, end or b"")))
+    requested = range_bounds(key, end or b"")  # the interval [low, high), where a `high` of None is unbounded
+    parts = list(readable.within(*requested))
     if not parts:
         return [(key, end)]  # the member then refuses the read
-    return [(low, high or b"\0") for low, high in parts]
+    return [(low, high or _OPEN_END) for low, high in parts]
 
 
 async def del_(
@@ -240,27 +248,30 @@ async def del_(
     """
     if chunk_size and idempotency_key is not None:
         raise usage("del: --chunk-size makes several writes, so it cannot have an --idempotency-key")
-    first, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
+    first_key, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
     if chunk_size and end is not None:
-        result = await _in_chunks(session.client, first, end, chunk_size, prev_kv)
+        result = await _delete_in_chunks(session.client, first_key, end, chunk_size, prev_kv)
     else:
-        result = await session.client.delete(first, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
+        result = await session.client.delete(first_key, end, prev_kv=prev_kv, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
 
 
-async def _in_chunks(client: "Client", first: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
+async def _delete_in_chunks(client: "Client", first_key: bytes, end: bytes, size: int, prev_kv: bool) -> DeleteResult:
     """Delete a range in chunks and merge the results. This is not atomic: each chunk has its own revision."""
     deleted = 0
     prev_kvs: tuple[KeyValue, ...] = ()
     while True:
-        chunk = await client.get(first, end, limit=size, keys_only=True)
-        chunk_end = chunk.kvs[-1].key + b"\0" if chunk.more else end
-        result = await client.delete(first, chunk_end, prev_kv=prev_kv)
+        # A delete has no limit, so a read finds out where the chunk ends.
+        chunk = await client.get(first_key, end, limit=size, keys_only=True)
+        chunk_end = end
+        if chunk.more:
+            chunk_end = chunk.kvs[-1].key + b"\0"  # the first possible key after the chunk
+        result = await client.delete(first_key, chunk_end, prev_kv=prev_kv)
         deleted += result.deleted
         prev_kvs += result.prev_kvs
         if not chunk.more:
             return DeleteResult(result.header, deleted, prev_kvs)
-        first = chunk_end
+        first_key = chunk_end
 
 
 async def txn(
@@ -289,8 +300,8 @@ async def txn(
         lines: Iterator[str] = iter(file.read_text(errors="surrogateescape").splitlines())
     else:
         lines = stdin_lines(prompt=interactive or sys.stdin.isatty())
-    when, then, otherwise = parse(lines)
-    result = await session.client.txn(when, then, otherwise, idempotency_key=idempotency_key)
+    comparisons, then, otherwise = parse(lines)
+    result = await session.client.txn(comparisons, then, otherwise, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
 
 
@@ -318,9 +329,9 @@ async def watch(
 
     kvctl watch config/color --rev 1 --prev-kv
     """
-    first, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
-    show = PRINTERS[session.write_out]
-    stream = session.client.watch(first, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
+    first_key, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
+    show = WATCH_PRINTERS[session.write_out]
+    stream = session.client.watch(first_key, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
     async with stream as responses:
         async for response in responses:
             show(response)

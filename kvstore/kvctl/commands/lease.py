@@ -30,6 +30,7 @@ async def lease_grant(
     """
     number = lease_id(lease)
     result = await session.client.lease_grant(ttl, number)
+    # etcdctl's JSON has an empty "Error" field.
     _show_ttl(session, result, f"lease {result.id:016x} granted with TTL({result.ttl}s)", Error="")
 
 
@@ -68,10 +69,10 @@ async def lease_keep_alive(
         _show_renewal(session, await session.client.lease_keep_alive_once(number))
         return
     try:
-        async with session.client.lease_keep_alive(number) as kept:
-            if kept.last is not None:
-                _show_renewal(session, kept.last)
-            async for renewal in kept:
+        async with session.client.lease_keep_alive(number) as keep_alive:
+            if keep_alive.last is not None:  # the first renewal has already happened
+                _show_renewal(session, keep_alive.last)
+            async for renewal in keep_alive:
                 _show_renewal(session, renewal)
     except NotFound:
         pass  # the lease expired before the first renewal
@@ -94,7 +95,7 @@ async def lease_timetolive(
     number = lease_id(lease)
     result = await session.client.lease_time_to_live(number, keys=keys)
     if session.is_json:
-        encoded_keys = [base64_text(key) for key in result.keys] or None
+        encoded_keys = [base64_text(key) for key in result.keys] or None  # etcdctl prints null, not []
         fields = {"id": result.id, "ttl": result.ttl, "granted-ttl": result.granted_ttl, "keys": encoded_keys}
         write_json(header_json(result.header) | fields)
     elif session.write_out is WriteOut.FIELDS:
@@ -125,8 +126,8 @@ async def lease_list(session: NoTable) -> None:
         session.show(document, f"found {len(result.ids)} leases", *(f"{lease:016x}" for lease in result.ids))
 
 
-def _show_renewal(session: Session, kept: LeaseKept) -> None:
-    _show_ttl(session, kept, f"lease {kept.id:016x} keepalived with TTL({kept.ttl})")
+def _show_renewal(session: Session, renewal: LeaseKept) -> None:
+    _show_ttl(session, renewal, f"lease {renewal.id:016x} keepalived with TTL({renewal.ttl})")
     flush()
 
 

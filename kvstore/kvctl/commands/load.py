@@ -25,13 +25,15 @@ if TYPE_CHECKING:
 
 KEY_BYTES: Final = 256
 VALUE_BYTES: Final = 1024
+UNLIMITED_RATE: Final = 0
 LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
 
 RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts per second, clients
 SHARE_MIN: Final = 0.9  # `check perf` fails unless it exceeds this fraction of the target rate
-SLOWEST_SECONDS: Final = 0.5
-DEVIATION_SECONDS: Final = 0.1
+SLOWEST_SECONDS: Final = 0.5  # `check perf` fails if a put takes longer
+DEVIATION_SECONDS: Final = 0.1  # `check perf` fails if the standard deviation of the latencies is higher
 
+# The number of keys and of clients for each load of `check datascale`.
 SCALES: Final = {"s": (10_000, 50), "m": (100_000, 200), "l": (1_000_000, 500), "xl": (3_000_000, 1000)}
 METRIC: Final = b"process_resident_memory_bytes"
 
@@ -56,7 +58,7 @@ class Outcome:
 
     seconds: float = 0.0
     latencies: list[float] = field(default_factory=list)  # in seconds, of successful puts
-    failures: dict[str, int] = field(default_factory=dict)
+    failures: dict[str, int] = field(default_factory=dict)  # the number of failed puts, by error message
 
     @property
     def rate(self) -> float:
@@ -95,7 +97,7 @@ async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: floa
     """Put `count` random keys, at most `rate` per second (0 is unlimited). Each client has one request in flight."""
     outcome = Outcome()
     loop = asyncio.get_running_loop()
-    numbers = iter(range(count))
+    numbers = iter(range(count))  # shared by the workers, so that each put is made once
     began = loop.time()
 
     async def worker(client: "Client") -> None:
@@ -157,7 +159,7 @@ async def check_perf(
 def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
     """Return the report lines that etcdctl would print, and whether its thresholds are met."""
     lines = outcome.failure_lines()
-    speed = int(outcome.rate) + 1
+    speed = int(outcome.rate) + 1  # rounded as etcdctl does
     if outcome.rate / rate > SHARE_MIN:
         lines.append(f"PASS: Throughput is {speed} writes/s")
     else:
@@ -191,18 +193,18 @@ async def check_datascale(
 
     kvctl check datascale --load m --auto-compact
     """
-    keys, client_count = SCALES[load_name(load)]
+    key_count, client_count = SCALES[load_name(load)]
     async with _load_clients(session, client_count, prefix, auto_compact) as clients:
         before = await asyncio.to_thread(resident_bytes, session.settings)
-        size = f"{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {client_count} concurrent clients"
+        size = f"{key_count} key-value pairs, {VALUE_BYTES} bytes per key-value, {client_count} concurrent clients"
         if not session.is_json:
             write(f"Start data scale check for work load [{size}].")
-        with Progress("check datascale", keys) as progress:
-            outcome = await put_all(clients, os.fsencode(prefix), keys, 0, progress)
+        with Progress("check datascale", key_count) as progress:
+            outcome = await put_all(clients, os.fsencode(prefix), key_count, UNLIMITED_RATE, progress)
         after = await asyncio.to_thread(resident_bytes, session.settings)
-    used = (after - before) / (1 << 20)
-    lines = outcome.failure_lines() or [f"PASS: Approximate system memory used : {used:.2f} MB."]
-    session.show({"memory_megabytes": used, "errors": outcome.failures}, *lines)
+    used_megabytes = (after - before) / (1 << 20)
+    lines = outcome.failure_lines() or [f"PASS: Approximate system memory used : {used_megabytes:.2f} MB."]
+    session.show({"memory_megabytes": used_megabytes, "errors": outcome.failures}, *lines)
     if outcome.failures:
         raise typer.Exit(ExitCode.ERROR)
 
@@ -227,6 +229,6 @@ def resident_bytes(settings: Settings) -> float:
 
     with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=context) as response:
         for line in response:
-            if line.startswith(METRIC + b" "):
+            if line.startswith(METRIC + b" "):  # the line is "NAME VALUE"
                 return float(line.split()[1])
     raise Failure(f"{url}/metrics has no {METRIC.decode()}; the endpoint must be a member's client port")

@@ -18,51 +18,51 @@ if TYPE_CHECKING:
     from kvstore.client import Lock
 
 
-STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
-Stopped: TypeAlias = "asyncio.Future[signal.Signals]"
+StopSignal: TypeAlias = "asyncio.Future[signal.Signals]"
 T = TypeVar("T")
 
-LOST: Final = "the lock was lost: kvctl could not renew its lease within --ttl"
+LOCK_LOST_MESSAGE: Final = "the lock was lost: kvctl could not renew its lease within --ttl"
 
 
 @contextmanager
-def stopping() -> Iterator[Stopped]:
+def catching_stop_signals() -> Iterator[StopSignal]:
     """Catch SIGINT and SIGTERM within the block. The first signal becomes the result of the yielded future."""
     loop = asyncio.get_running_loop()
-    stopped: Stopped = loop.create_future()
-    for number in STOPPING:
-        loop.add_signal_handler(number, _signalled, stopped, number)
+    stop_signal: StopSignal = loop.create_future()
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, _signalled, stop_signal, number)
     try:
-        yield stopped
+        yield stop_signal
     finally:
-        for number in STOPPING:
+        for number in STOP_SIGNALS:
             loop.remove_signal_handler(number)
 
 
-def _signalled(stopped: Stopped, number: signal.Signals) -> None:
-    if not stopped.done():
-        stopped.set_result(number)
+def _signalled(stop_signal: StopSignal, number: signal.Signals) -> None:
+    if not stop_signal.done():
+        stop_signal.set_result(number)
 
 
-async def unless_stopped(stopped: Stopped, work: Coroutine[Any, Any, T]) -> T:
+async def unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, T]) -> T:
     """Return the result of `work`. If a signal arrives first, cancel `work` and raise CancelledError."""
     task = asyncio.create_task(work)
     try:
-        await wait_for_any(task, stopped)
+        await wait_for_any(task, stop_signal)
     finally:
         task.cancel()  # does nothing if the task has finished
     return await task
 
 
-async def is_stopped_before(stopped: Stopped, lost: Coroutine[Any, Any, None]) -> bool:
+async def is_stopped_before(stop_signal: StopSignal, lost: Coroutine[Any, Any, None]) -> bool:
     """Return whether a signal arrived before `lost` completed."""
     task = asyncio.create_task(lost)
     try:
-        await wait_for_any(task, stopped)
+        await wait_for_any(task, stop_signal)
     finally:
         task.cancel()
-    return stopped.done()
+    return stop_signal.done()
 
 
 async def wait_for_any(*futures: "asyncio.Future[Any]") -> None:
@@ -98,45 +98,45 @@ async def lock(
     kvctl lock nightly
     """
     code = 0
-    with stopping() as stopped:
+    with catching_stop_signals() as stop_signal:
         async with AsyncExitStack() as stack:
-            entering = stack.enter_async_context(session.client.lock(os.fsencode(name), ttl))
-            acquired_lock = await unless_stopped(stopped, entering)
+            acquiring = stack.enter_async_context(session.client.lock(os.fsencode(name), ttl))
+            acquired_lock = await unless_stopped(stop_signal, acquiring)
             if command:
-                code = await run_locked(acquired_lock, command, stopped)
+                code = await run_locked(acquired_lock, command, stop_signal)
             else:
                 write_result(await session.client.get(acquired_lock.key), session.write_out)
                 flush()
-                if not await is_stopped_before(stopped, acquired_lock.lost()):
-                    raise Failure(LOST)
+                if not await is_stopped_before(stop_signal, acquired_lock.lost()):
+                    raise Failure(LOCK_LOST_MESSAGE)
     if code:
         raise typer.Exit(code)
 
 
-async def run_locked(acquired_lock: "Lock", command: list[str], stopped: Stopped) -> int:
+async def run_locked(acquired_lock: "Lock", command: list[str], stop_signal: StopSignal) -> int:
     """Run the command and return its exit code, or 128 plus the signal number if a signal killed it."""
-    if stopped.done():
+    if stop_signal.done():
         raise asyncio.CancelledError
     variables = {"ETCD_LOCK_KEY": os.fsdecode(acquired_lock.key), "ETCD_LOCK_REV": str(acquired_lock.header.revision)}
     try:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **variables})
     except OSError as error:
         raise Failure(f"{command[0]}: {error.strerror}") from None
-    running = asyncio.create_task(process.wait())
+    exited = asyncio.create_task(process.wait())
     lost = asyncio.create_task(acquired_lock.lost())
-    await wait_for_any(running, lost, stopped)
-    if stopped.done():
+    await wait_for_any(exited, lost, stop_signal)
+    if stop_signal.done():
         # SIGINT is not forwarded, because the terminal sends it to the command too.
-        if stopped.result() is signal.SIGTERM:
+        if stop_signal.result() is signal.SIGTERM:
             terminate(process)
-        await wait_for_any(running, lost)
-    if not running.done():
+        await wait_for_any(exited, lost)
+    if not exited.done():  # the lock was lost while the command was running
         terminate(process)
-        await running
-        raise Failure(LOST)
+        await exited
+        raise Failure(LOCK_LOST_MESSAGE)
     lost.cancel()
-    code = running.result()
-    return code if code >= 0 else 128 - code
+    code = exited.result()
+    return code if code >= 0 else 128 - code  # asyncio reports death by signal N as -N
 
 
 def terminate(process: asyncio.subprocess.Process) -> None:
@@ -160,7 +160,8 @@ async def elect(
 
     kvctl elect scheduler --listen
     """
-    if listen == (proposal is not None):
+    has_proposal = proposal is not None
+    if listen == has_proposal:  # both or neither
         raise usage("elect: give either a proposal or --listen")
     if proposal is None:
         await observe(session, os.fsencode(name))
@@ -169,12 +170,12 @@ async def elect(
 
 
 async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
-    with stopping() as stopped:
+    with catching_stop_signals() as stop_signal:
         async with session.client.election(name) as election:
-            await unless_stopped(stopped, election.campaign(proposal))
+            await unless_stopped(stop_signal, election.campaign(proposal))
             write_result(await session.client.get(election.key), session.write_out)
             flush()
-            if not await is_stopped_before(stopped, election.lost()):
+            if not await is_stopped_before(stop_signal, election.lost()):
                 raise Failure("kvctl could not renew its lease in time: another candidate may now be the leader")
 
 

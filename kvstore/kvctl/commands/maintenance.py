@@ -61,7 +61,7 @@ async def defrag(session: SimpleOrJson, cluster: Cluster = False) -> None:
     if failed:
         text = f"{len(failed)} of {len(urls)} members were not defragmented ({'; '.join(failed)})"
         raise Failure(f"{text}; try again, with a longer --command-timeout", ExitCode.ERROR)
-    session.show({})
+    session.show({})  # prints only with -w json
 
 
 async def alarm_list(session: Session) -> None:
@@ -135,7 +135,7 @@ async def _downgrade(session: Session, action: Literal["validate", "enable", "ca
 
 def write_alarms(header: Header, alarms: tuple[Alarm, ...], write_out: WriteOut) -> None:
     if write_out is WriteOut.JSON:
-        types = {"NOSPACE": 1, "CORRUPT": 2}
+        types = {"NOSPACE": 1, "CORRUPT": 2}  # the numbers of etcd's enum
         documents = [present(memberID=alarm.member_id, alarm=types.get(alarm.type, 0)) for alarm in alarms]
         write_json(response_json(header, alarms=documents))
     elif write_out is WriteOut.TABLE:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 TITLES = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
 
-ANY: Final = "any"
-_NUMBER: Final = re.compile(r"[1-9][0-9]{0,3}")
+ANY: Final = "any"  # the argument of `member voters` that removes the target
+_VOTER_COUNT: Final = re.compile(r"[1-9][0-9]{0,3}")  # 1 to 9999
 
 MemberId = Annotated[str, typer.Argument(help="The member ID, in hexadecimal.")]
 
@@ -37,19 +37,19 @@ async def member_list(session: Session) -> None:
     """
     result = await session.client.member_list()
     if session.write_out is WriteOut.FIELDS:
-        _fields(result)
+        _write_member_fields(result)
     else:
         session.show_rows(members_json(result.header, result.members), TITLES, map(_row, result.members))
 
 
 def _row(member: Member) -> tuple[object, ...]:
-    status = "started" if member.name else "unstarted"
+    status = "started" if member.name else "unstarted"  # a member publishes its name when it first starts
     peer_urls = ",".join(member.peer_urls)
     client_urls = ",".join(member.client_urls)
     return f"{member.id:x}", status, member.name, peer_urls, client_urls, member.is_learner
 
 
-def _fields(result: MemberList) -> None:
+def _write_member_fields(result: MemberList) -> None:
     header_fields(result.header)
     for member in result.members:
         write_fields(ID=member.id, Name=member.name.encode())
@@ -82,13 +82,13 @@ async def member_add(
         return
     write(f"Member {result.member.id:16x} added to cluster {result.header.cluster_id:16x}")
 
-    cluster = []
+    initial_cluster = []
     for member in result.members:
         member_name = name if member.id == result.member.id else member.name
-        cluster += [f"{member_name}={url}" for url in member.peer_urls]
+        initial_cluster += [f"{member_name}={url}" for url in member.peer_urls]
     write()
     write(f"ETCD_NAME={quote(name.encode())}")
-    write(f"ETCD_INITIAL_CLUSTER={quote(','.join(cluster).encode())}")
+    write(f"ETCD_INITIAL_CLUSTER={quote(','.join(initial_cluster).encode())}")
     write(f"ETCD_INITIAL_ADVERTISE_PEER_URLS={quote(peer_urls.encode())}")
     write('ETCD_INITIAL_CLUSTER_STATE="existing"')
 
@@ -125,7 +125,7 @@ async def member_voters(
     """
     if number == ANY:
         await session.client.set_voters(None)
-    elif _NUMBER.fullmatch(number):
+    elif _VOTER_COUNT.fullmatch(number):
         await session.client.set_voters(int(number))
     elif number:
         raise usage(f"member voters: {number!r} is not a number of members, such as 3, or {ANY}")

@@ -67,13 +67,14 @@ async def make_mirror(
             write(str(mirror.total))
             flush()
 
-        if rev:
+        if rev:  # an earlier run has made the initial copy
             await mirror.resume()
         async with asyncio.TaskGroup() as group:
             reporting = group.create_task(_every(REPORT_SECONDS, report))
             refreshing = group.create_task(_every(REFRESH_SECONDS, mirror.refresh))
             if not rev:
-                rev = await mirror.copy() + 1
+                copied_revision = await mirror.copy()
+                rev = copied_revision + 1
             await mirror.follow(rev)
             reporting.cancel()
             refreshing.cancel()
@@ -82,7 +83,7 @@ async def make_mirror(
 def _destination_settings(
     source: Settings, destination: str, cacert: Path | None, cert: Path | None, key: Path | None
 ) -> Settings:
-    """Return the source's settings with the destination's endpoints and certificates, and its user if it names one."""
+    """Return the settings for the destination. It uses the source's credentials, unless its URL has its own."""
     with as_usage("make-mirror: "):
         url = parse_endpoints(destination, has_tls=bool(cacert or cert))
     if not url.endpoints:

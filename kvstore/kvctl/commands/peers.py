@@ -36,8 +36,8 @@ async def peers(
 
     kvctl peers --watch
     """
-    before: list[Any] = []
-    is_screen = watch and sys.stdout.isatty() and session.write_out in (WriteOut.SIMPLE, WriteOut.TABLE)
+    previous: list[Any] = []
+    redraws_screen = watch and sys.stdout.isatty() and session.write_out in (WriteOut.SIMPLE, WriteOut.TABLE)
     while True:
         try:
             cluster = await session.client.peers()
@@ -52,13 +52,13 @@ async def peers(
             await asyncio.sleep(POLL_SECONDS)
             continue
         current = [_stable_fields(peer) for peer in cluster.peers]
-        if is_screen:
+        if redraws_screen:
             sys.stdout.buffer.write(CLEAR.encode())
             _write(cluster, WriteOut.TABLE)
-        elif current != before:
+        elif current != previous:
             _write(cluster, session.write_out)
         flush()
-        before = current
+        previous = current
 
         if not watch:
             return
@@ -68,7 +68,7 @@ async def peers(
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:
     """Return the fields that `--watch` compares to decide whether to print again. Durations and lag are excluded."""
     links = {link.member_id: link.is_reachable for link in peer.links}
-    condition = peer.unfit.partition(":")[0]
+    condition, _, _ = peer.unfit.partition(":")  # "slow" in "slow: fsync takes 620 ms"
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links, condition
 
 
@@ -91,15 +91,20 @@ def _write(cluster: PeerList, write_out: WriteOut) -> None:
 
 
 def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
+    """Return the cells under TITLES. `names` has the name of each member by its ID."""
+    version = zone = lag = reaches = ""
     if not peer.is_reachable:
-        reported = ("", "", "", "does not answer")
-    elif not peer.version:
-        reported = ("older", "", "", "")
+        reaches = "does not answer"
+    elif not peer.version:  # an older release reports none of these
+        version = "older"
     else:
-        reported = (escaped(peer.version), escaped(peer.zone), str(peer.lag), _reaches(peer, names))
+        version = escaped(peer.version)
+        zone = escaped(peer.zone)
+        lag = str(peer.lag)
+        reaches = _links_text(peer, names)
     id_ = peer.member.id
-    notes = [note for note in (peer.unfit, peer.next) if note]
-    return f"{id_:x}", names[id_], _role(peer), *reported, escaped("; ".join(notes))
+    notes = [note for note in (peer.unfit, peer.next) if note]  # its health problem, and the autopilot's next step
+    return f"{id_:x}", names[id_], _role(peer), version, zone, lag, reaches, escaped("; ".join(notes))
 
 
 def _role(peer: Peer) -> str:
@@ -108,7 +113,7 @@ def _role(peer: Peer) -> str:
     return "learner" if peer.member.is_learner else "voter"
 
 
-def _reaches(peer: Peer, names: dict[int, str]) -> str:
+def _links_text(peer: Peer, names: dict[int, str]) -> str:
     """Summarize a member's links, naming only the peers that it cannot reach."""
     if not peer.links:
         return "is alone"
@@ -117,16 +122,16 @@ def _reaches(peer: Peer, names: dict[int, str]) -> str:
     for link in peer.links:
         if not link.is_reachable:
             name = names.get(link.member_id, f"{link.member_id:x}")
-            unreachable.append(f"{name} ({_time(link.seconds)})")
+            unreachable.append(f"{name} ({_short_duration(link.seconds)})")
     if unreachable:
         return f"not {', '.join(unreachable)}"
-    return f"all for {_time(min(link.seconds for link in peer.links))}"
+    return f"all for {_short_duration(min(link.seconds for link in peer.links))}"
 
 
-def _time(seconds: float) -> str:
+def _short_duration(seconds: float) -> str:
     """Format a duration briefly: 12s, 5m, 3h, 2d."""
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
-        if seconds >= 2 * size:
+        if seconds >= 2 * size:  # "90s" says more than "1m"
             return f"{seconds // size:.0f}{unit}"
     return f"{int(seconds)}s"
 

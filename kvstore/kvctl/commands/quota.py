@@ -62,18 +62,18 @@ async def quota_set(
 
     kvctl quota set --for-user '*' --max-rate 2000
     """
-    _check_subject("quota set", prefix, for_user)
+    _require_prefix_or_user("quota set", prefix, for_user)
     has_user_limits = max_rate is not None or max_watches is not None
     if prefix is not None:
         if has_user_limits:
             raise usage("quota set: --max-rate and --max-watches apply to a user; give --for-user")
         limit = byte_limit("quota set", max_bytes)
-        finished = byte_limit("quota set", max_finished_bytes, "--max-finished-bytes")
-        async with _client(session) as client:
+        finished_limit = byte_limit("quota set", max_finished_bytes, "--max-finished-bytes")
+        async with _quota_client(session) as client:
             quota = await client.set_prefix_quota(
-                os.fsencode(prefix), max_bytes=limit, max_keys=max_keys, max_finished_bytes=finished
+                os.fsencode(prefix), max_bytes=limit, max_keys=max_keys, max_finished_bytes=finished_limit
             )
-        _write(session, [quota], [])
+        _write_quotas(session, prefixes=[quota], users=[])
         return
 
     assert for_user is not None
@@ -83,9 +83,9 @@ async def quota_set(
         raise usage("quota set: --max-finished-bytes applies to a prefix; give --prefix")
     if not has_user_limits:
         raise usage("quota set: give --max-rate or --max-watches")
-    async with _client(session) as client:
-        user = await client.set_user_quota(for_user, max_requests_per_second=max_rate, max_watches=max_watches)
-    _write(session, [], [user])
+    async with _quota_client(session) as client:
+        user_quota = await client.set_user_quota(for_user, max_requests_per_second=max_rate, max_watches=max_watches)
+    _write_quotas(session, prefixes=[], users=[user_quota])
     if for_user != "*":
         await warn_without_authentication(session, "a user's own limits")
 
@@ -105,9 +105,9 @@ async def quota_list(session: NoFields) -> None:
 
     kvctl quota list -w table
     """
-    async with _client(session) as client:
+    async with _quota_client(session) as client:
         quotas = await client.quotas()
-    _write(session, quotas.prefixes, quotas.users)
+    _write_quotas(session, quotas.prefixes, quotas.users)
 
 
 async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User = None) -> None:
@@ -119,8 +119,8 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
 
     kvctl quota remove --for-user alice
     """
-    _check_subject("quota remove", prefix, for_user)
-    async with _client(session) as client:
+    _require_prefix_or_user("quota remove", prefix, for_user)
+    async with _quota_client(session) as client:
         if prefix is not None:
             subject = f"prefix {quote(os.fsencode(prefix))}"
             removed = await client.remove_prefix_quota(os.fsencode(prefix))
@@ -133,7 +133,7 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
     session.show({"removed": True}, f"removed the quota of {subject}")
 
 
-def _check_subject(subcommand: str, prefix: str | None, user: str | None) -> None:
+def _require_prefix_or_user(subcommand: str, prefix: str | None, user: str | None) -> None:
     if (prefix is None) == (user is None):
         raise usage(f"{subcommand}: give either --prefix or --for-user")
 
@@ -152,14 +152,15 @@ def byte_limit(subcommand: str, text: str | None, flag: str = "--max-bytes") -> 
 
 
 @asynccontextmanager
-async def _client(session: Session) -> "AsyncIterator[Client]":
+async def _quota_client(session: Session) -> "AsyncIterator[Client]":
+    """Yield the session's client, and explain the error of a member that does not support quotas."""
     try:
         yield session.client
     except Unimplemented:
         raise Failure("this member has no quotas: it is etcd, or needs an upgrade") from None
 
 
-def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
+def _write_quotas(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
     prefix_rows = [_prefix_row(quota, session.is_for_people) for quota in prefixes]
     user_rows = list(map(_user_row, users))
     if session.is_json:
@@ -177,25 +178,26 @@ def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence
 
 
 def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, str]:
-    keys = _share(quota.used_keys, quota.max_keys, str)
+    keys = _usage_text(quota.used_keys, quota.max_keys, str)
     if quota.counting:
         keys += " (still counting)"
 
-    sizes = _share(quota.used_bytes, quota.max_bytes, size)
+    sizes = _usage_text(quota.used_bytes, quota.max_bytes, size)
     if quota.backlog_bytes:
-        sizes += f", backlog {_share(quota.backlog_bytes, quota.max_bytes, size)}"
+        sizes += f", backlog {_usage_text(quota.backlog_bytes, quota.max_bytes, size)}"
     # For a quota without this limit, scripts get the line that earlier releases print.
     if quota.max_finished_bytes or (is_for_people and quota.finished_bytes):
-        sizes += f", finished tasks {_share(quota.finished_bytes, quota.max_finished_bytes, size)}"
+        sizes += f", finished tasks {_usage_text(quota.finished_bytes, quota.max_finished_bytes, size)}"
     return quote(quota.prefix), sizes, keys
 
 
 def _user_row(quota: "UserQuota") -> tuple[str, str, str, str]:
     rate = str(quota.max_requests_per_second or "unlimited")
-    return quote(quota.user.encode()), rate, _share(quota.watches, quota.max_watches, str), str(quota.rate_limited)
+    return quote(quota.user.encode()), rate, _usage_text(quota.watches, quota.max_watches, str), str(quota.rate_limited)
 
 
-def _share(used: int, limit: int, show: Callable[[int], str]) -> str:
+def _usage_text(used: int, limit: int, show: Callable[[int], str]) -> str:
+    """Return a text such as "5 of 20 (25%)". A limit of 0 means no limit, so only the usage is shown."""
     if not limit:
         return show(used)
     return f"{show(used)} of {show(limit)} ({100 * used // limit}%)"

@@ -8,15 +8,7 @@ from kvstore.client.types import key_range, prefix_end
 from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
 from kvstore.kvctl.commands.auth import warn_of_readers
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import (
-    base64_text,
-    present,
-    quote,
-    write,
-    write_fields,
-    write_json,
-    write_table,
-)
+from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
@@ -25,7 +17,7 @@ if TYPE_CHECKING:
     from kvstore.client.auth import Kind, Names, Permission, Role
 
 KINDS = ("read", "write", "readwrite")  # in the order of etcd's enum
-_OPEN_END = b"\0"
+_OPEN_END = b"\0"  # the end of a range that has no upper bound
 RoleName = Annotated[str, typer.Argument(help="The role.")]
 
 
@@ -159,7 +151,7 @@ def write_permissions(roles: list["Role"]) -> None:
 
 
 def range_text(key: bytes, range_end: bytes) -> bytes:
-    if not range_end:
+    if not range_end:  # a single key
         return key
     if range_end == _OPEN_END:
         return b"[%s, <open ended>" % key

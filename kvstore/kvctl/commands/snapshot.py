@@ -18,7 +18,7 @@ from kvstore.kvctl.settings import WriteOut
 if TYPE_CHECKING:
     from kvstore.backup.etcd.file import SnapshotStatus
 
-LEFT_OUT: Final = (
+OMISSIONS_NOTE: Final = (
     "Note: a snapshot leaves out the time and the user of each change, and the history before the last compaction "
     "except for messages. It has no idempotency keys. In etcd, keys with a TTL never expire, and "
     "tasks, schedules and quotas are ignored. `kvctl backup create` saves everything in a kvstore cluster."
@@ -44,17 +44,17 @@ async def snapshot_save(
     with reported(str(file)):
         check_output(file)
     written = 0
-    with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
+    with reported(str(file)), disk.replacing(file) as out, Progress("save", total=None, in_bytes=True) as progress:
         async with aclosing(session.client.snapshot()) as parts:
             async for part in parts:
-                if not written:
+                if not written:  # the first part reveals the total size
                     disk.check_room(file.parent, len(part.blob) + part.remaining, "save the snapshot")
                     progress.begin(len(part.blob) + part.remaining)
                 out.write(part.blob)
                 written += len(part.blob)
                 progress.advance(len(part.blob))
     session.show({"file": str(file), "size": written}, f"Snapshot saved at {file}")
-    say(LEFT_OUT)
+    say(OMISSIONS_NOTE)
 
 
 async def snapshot_status(
@@ -68,9 +68,9 @@ async def snapshot_status(
     kvctl snapshot status backup.db -w table
     """
     with reported(str(file)):
-        is_complete = is_backup(str(file))
-        status = _backup_status(file) if is_complete else _snapshot_status(file)
-    if is_complete:
+        is_kvstore_backup = is_backup(str(file))
+        status = _backup_status(file) if is_kvstore_backup else _snapshot_status(file)
+    if is_kvstore_backup:
         say(f"Note: {file} is a complete backup, whose keys are not counted. See `kvctl backup verify`.")
     hash_ = status.hash
     revision = status.revision
@@ -107,6 +107,11 @@ def _backup_status(file: Path) -> "SnapshotStatus":
 
     with file.open("rb") as source, Progress("read", file.stat().st_size, in_bytes=True) as progress:
         archive = Archive(source, str(file))
-        for block in archive.decoder.blocks():
+        for block in archive.decoder.blocks():  # reading all blocks computes the checksum
             progress.advance(len(block))
-    return SnapshotStatus(archive.decoder.checksum & 0xFFFFFFFF, archive.header.revision, 0, archive.header.store_bytes)
+    return SnapshotStatus(
+        hash=archive.decoder.checksum & 0xFFFFFFFF,  # a snapshot's hash has 32 bits
+        revision=archive.header.revision,
+        total_keys=0,  # a backup's keys are not counted
+        total_size=archive.header.store_bytes,
+    )

@@ -1,4 +1,9 @@
-"""`kvctl subscription`: manage consumer groups and ordered subscriptions, and their dead letters."""
+"""`kvctl subscription`: manage consumer groups and ordered subscriptions, and their dead letters.
+
+A subscription consumes a topic, or the changes to a range of keys. A consumer group shares the messages among its
+consumers, while an ordered subscription has one active consumer. A dead letter is stored as a failed task, so the
+client's task calls retry and discard it.
+"""
 
 import math
 import os
@@ -10,8 +15,8 @@ import typer
 from kvstore.cli.options import duration_option
 from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.kvctl.arguments import Prefix
-from kvstore.kvctl.changes import point, when
-from kvstore.kvctl.commands.task.arguments import dead_letter_check
+from kvstore.kvctl.changes import from_arguments, point_option
+from kvstore.kvctl.commands.task.arguments import dead_letter_condition
 from kvstore.kvctl.commands.task.output import last_line, record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import Failure, usage
@@ -58,14 +63,15 @@ async def subscription_list(session: Session) -> None:
 
 
 def _line(subscription: "SubscriptionInfo", is_for_people: bool) -> str:
+    """Return a one-line summary. Output for scripts keeps the words of earlier releases."""
     dead_letters = "dead-lettered" if is_for_people else "parked"
     consumers = "consumers" if is_for_people else "readers"
     counts = (
-        f"{_waiting(subscription)} waiting",
+        f"{_backlog_text(subscription)} waiting",
         f"{subscription.delayed} delayed",
         f"{subscription.running} running",
         f"{subscription.dead_letters} {dead_letters}",
-        f"{subscription.consumers} {consumers} of {_source(subscription)}",
+        f"{subscription.consumers} {consumers} of {_source_text(subscription)}",
     )
     line = f"{escaped(subscription.name)}: {', '.join(counts)}"
 
@@ -81,8 +87,8 @@ def _line(subscription: "SubscriptionInfo", is_for_people: bool) -> str:
 def _row(subscription: "SubscriptionInfo") -> tuple[object, ...]:
     return (
         escaped(subscription.name),
-        _source(subscription),
-        _waiting(subscription),
+        _source_text(subscription),
+        _backlog_text(subscription),
         subscription.delayed,
         subscription.running,
         subscription.dead_letters,
@@ -93,7 +99,8 @@ def _row(subscription: "SubscriptionInfo") -> tuple[object, ...]:
     )
 
 
-def _source(subscription: "SubscriptionInfo") -> str:
+def _source_text(subscription: "SubscriptionInfo") -> str:
+    """Describe what the subscription consumes: a topic, a range of keys or one key."""
     if _has_unknown_keys(subscription):
         return "unknown keys"
     if subscription.topic:
@@ -103,10 +110,10 @@ def _source(subscription: "SubscriptionInfo") -> str:
     return text_of(subscription.key)
 
 
-def _waiting(subscription: "SubscriptionInfo") -> str:
+def _backlog_text(subscription: "SubscriptionInfo") -> str:
     if _has_unknown_keys(subscription):
         return "?"
-    if subscription.has_more:
+    if subscription.has_more:  # the member stopped counting early
         return f"{subscription.waiting}+"
     return str(subscription.waiting)
 
@@ -122,7 +129,7 @@ async def subscription_set(
     key: Annotated[str, typer.Argument(help="Consume the changes to this key.", show_default=False)] = "",
     prefix: Prefix = False,
     topic: Annotated[str, typer.Option(help="Consume this topic, or all topics that match a pattern with *.")] = "",
-    from_: Annotated[str, when("--from", "Start with the messages since this point")] = "",
+    from_: Annotated[str, point_option("--from", "Start with the messages since this point")] = "",
     only_new: Annotated[bool, typer.Option("--only-new", help="Start with the next new message.")] = False,
     retries: Annotated[
         int | None,
@@ -162,14 +169,15 @@ async def subscription_set(
 
     kvctl subscription set search config/ --prefix --only-new
     """
-    lacks_key = prefix and not key
-    if lacks_key or (key and topic):
+    is_prefix_without_key = prefix and not key
+    has_two_sources = key and topic
+    if is_prefix_without_key or has_two_sources:
         raise usage("subscription set: give either a KEY or --topic")
     if unlimited_retries and retries is not None:
         raise usage("subscription set: give either --retries or --unlimited-retries")
     if from_ and only_new:
         raise usage("subscription set: give either --from or --only-new")
-    begin: dict[str, Any] = point("from_", from_)
+    start: dict[str, Any] = from_arguments(from_)
     try:
         await session.client.set_subscription(
             name,
@@ -177,7 +185,7 @@ async def subscription_set(
             ordered=ordered,
             prefix=prefix,
             topic=topic,
-            **begin,
+            **start,
             only_new=only_new,
             retries=math.inf if unlimited_retries else retries,
             backoff=backoff,
@@ -208,8 +216,10 @@ async def subscription_dead_letters(
     """
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
-    if_state = await dead_letter_check(session.client) if discard else ""
-    skipped: Counter[str] = Counter()
+    # With `if_state`, a message is dismissed only if it is still a dead letter. It is "" if the cluster's feature level
+    # is too low for such a condition, and the message's task is then cancelled instead.
+    if_state = await dead_letter_condition(session.client) if discard else ""
+    skipped: Counter[str] = Counter()  # the number of refused retries, by reason
     async for letter in session.client.dead_letters(name, *(ids or ())):
         _print_dead_letter(session, letter)
         if retry:
@@ -217,7 +227,7 @@ async def subscription_dead_letters(
                 await session.client.tasks.retry(letter.id)
             except PreconditionFailed as error:
                 skipped[error.message] += 1
-        elif if_state:
+        elif discard and if_state:
             await session.client.tasks.dismiss(letter.id, if_state=if_state)
         elif discard:
             await session.client.tasks.cancel(letter.id)
@@ -232,6 +242,7 @@ def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:
             document |= message_json(letter.message)
         write_json(document)
     else:
+        # If retention has pruned the message, only its key is known.
         content = message_line(letter.message) if letter.message else text_of(letter.key)
         write(f"{escaped(letter.id)}\t{content}\t{escaped(last_line(letter.error))}")
 

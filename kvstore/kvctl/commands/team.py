@@ -1,4 +1,7 @@
-"""`kvctl team`: a role that owns all that begins with a team's name, and its quotas."""
+"""`kvctl team`: create a role and quotas for the keys, queues, topics and subscriptions that bear a team's name.
+
+Each step appends what it has changed to the list `changes`, which is printed even if a later step fails.
+"""
 
 import re
 from collections.abc import Sequence
@@ -69,7 +72,7 @@ async def team_set(
     if not _NAME.fullmatch(name) or name in ("root", "kvstore"):
         raise usage(f"team set: a name has 1 to 64 letters, digits, - and _, and is not root or kvstore: {name!r}")
     has_user_limits = max_rate is not None or max_watches is not None
-    users = list(dict.fromkeys(users or ()))
+    users = list(dict.fromkeys(users or ()))  # without duplicates, in order
     if has_user_limits and not users:
         raise usage("team set: --max-rate and --max-watches apply to users; name them after the team")
     limits = _Limits(
@@ -101,6 +104,7 @@ async def team_set(
 
 
 def _prefixes(team: str) -> list[bytes]:
+    """Return the team's key prefixes. Permissions and quotas for queues and the like apply to reserved prefixes."""
     keys = f"{team}/".encode()
     names = f"{team}.".encode()
     return [keys, QUEUE_KEYS + names, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
@@ -126,12 +130,12 @@ async def _limit_prefixes(
 ) -> None:
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:
-        if prefix.startswith(QUEUE_KEYS):  # tasks are not keys
+        if prefix.startswith(QUEUE_KEYS):  # --max-keys does not apply to tasks
             finished = await _finished_limit(session, requested, before.get(prefix, _Limits()))
             limits = _Limits(requested.max_bytes, max_finished_bytes=finished)
         else:
             limits = _Limits(requested.max_bytes, requested.max_keys)
-        if limits == _Limits():
+        if limits == _Limits():  # no limit was given for this prefix
             continue
         quota = await session.client.set_prefix_quota(prefix, **limits._asdict())
         if before.get(prefix) != _Limits.of(quota):
@@ -139,10 +143,15 @@ async def _limit_prefixes(
 
 
 async def _finished_limit(session: Session, requested: _Limits, before: _Limits) -> int | None:
-    """Return the limit of finished tasks to set. It follows --max-bytes for as long as the two are equal."""
-    if requested.max_finished_bytes is not None or before.max_finished_bytes != before.max_bytes:
+    """Return the new limit on the size of finished tasks, or None to keep the current one.
+
+    Unless it is given, this limit follows --max-bytes for as long as the two are equal.
+    """
+    if requested.max_finished_bytes is not None:
         return requested.max_finished_bytes
-    # A limit that the command does not name must not raise the feature level.
+    if before.max_finished_bytes != before.max_bytes:
+        return None
+    # Setting this limit would raise an older cluster's feature level, which the user has not asked for.
     if await session.client.feature_level() < levels.FINISHED_LIMIT:
         return None
     return requested.max_bytes

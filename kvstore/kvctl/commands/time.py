@@ -36,20 +36,20 @@ async def time(
     kvctl time --correct
     """
     try:
-        corrected = await session.client.correct_time() if correct else None
+        seconds_set_back = await session.client.correct_time() if correct else None
         cluster = await session.client.cluster_time()
     except Unimplemented:
         raise Failure("this member is too old for `kvctl time`: upgrade it") from None
 
     if session.is_json:
         document = _json(cluster)
-        if corrected is not None:
-            document["corrected_seconds"] = corrected
+        if seconds_set_back is not None:
+            document["corrected_seconds"] = seconds_set_back
         write_json(document)
         return
 
-    if corrected:
-        write(f"set the cluster's time back by {corrected:.3f}s")
+    if seconds_set_back:
+        write(f"set the cluster's time back by {seconds_set_back:.3f}s")
     elif correct:
         write("the cluster's time is not ahead")
     write(f"cluster time: {iso_time(cluster.time_ns)}, {_difference(cluster.ahead)}")

@@ -10,7 +10,7 @@ from kvstore.client.types import Change, Message
 from kvstore.common.durations import parse_duration
 from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
-from kvstore.kvctl.changes import iso_time, point, when
+from kvstore.kvctl.changes import from_arguments, iso_time, point_option
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of
@@ -66,7 +66,7 @@ async def topic_publish(
 async def topic_follow(
     session: SimpleOrJson,
     topic: Annotated[str, typer.Argument(help="The name of the topic.")],
-    from_: Annotated[str, when("--from", "First print the messages since this point")] = "",
+    from_: Annotated[str, point_option("--from", "First print the messages since this point")] = "",
 ) -> None:
     """Print new messages on a topic, until Ctrl-C.
 
@@ -77,17 +77,19 @@ async def topic_follow(
     kvctl topic follow orders --from "10m ago" -w json
     """
     with as_usage("topic follow: "):
-        key = topic_key(topic)
+        topic_prefix = topic_key(topic)
+    # The name looks like another system's wildcard pattern. Accept it only if a topic really has this name.
     if foreign_syntax(topic):
-        messages = await session.client.get(key, prefix=True, limit=1, keys_only=True)
+        messages = await session.client.get(topic_prefix, prefix=True, limit=1, keys_only=True)
         if not messages.kvs:
             raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
 
-    begin = point("from_", from_)
-    if not begin:
-        current = await session.client.get(key)
-        begin = {"from_revision": current.header.revision + 1}
-    async for item in session.client.follow(key, prefix=True, **begin, only="PUT"):
+    start = from_arguments(from_)
+    if not start:
+        # Without --from, start after the current revision. This read only serves to learn that revision.
+        current = await session.client.get(topic_prefix)
+        start = {"from_revision": current.header.revision + 1}
+    async for item in session.client.follow(topic_prefix, prefix=True, **start, only="PUT"):
         if isinstance(item, Change):
             message = Message.of(item)
             session.show(message_json(message), message_line(message))
@@ -111,21 +113,21 @@ async def topic_limit(
 
     kvctl topic limit
     """
-    bytes_ = byte_limit("topic limit", max_bytes)
+    size_limit = byte_limit("topic limit", max_bytes)
     age = _parse_age(max_age)
     client = session.client
-    if (age, bytes_, max_messages) == (None, None, None):
+    if (age, size_limit, max_messages) == (None, None, None):
         quotas = await client.quotas()
-        topics = [limits for limits in quotas.topics if topic in ("", limits.topic)]
+        topics = [limits for limits in quotas.topics if not topic or limits.topic == topic]
     else:
-        topics = [await client.set_topic_limits(topic, max_age=age, max_bytes=bytes_, max_messages=max_messages)]
+        topics = [await client.set_topic_limits(topic, max_age=age, max_bytes=size_limit, max_messages=max_messages)]
     session.show(list(map(asdict, topics)), *map(_limits_line, topics))
 
 
 def _parse_age(text: str | None) -> float | None:
     if text is None:
         return None
-    if text == "0":
+    if text == "0":  # "no limit" needs no unit
         return 0.0
     try:
         return parse_duration(text)
@@ -135,9 +137,9 @@ def _parse_age(text: str | None) -> float | None:
 
 def _limits_line(limits: "TopicLimits") -> str:
     age = duration(limits.max_age) if limits.max_age else "unlimited"
-    bytes_ = size(limits.max_bytes) if limits.max_bytes else "unlimited"
+    size_limit = size(limits.max_bytes) if limits.max_bytes else "unlimited"
     messages = limits.max_messages or "unlimited"
-    return f"{escaped(limits.topic)}: age {age}, bytes {bytes_}, messages {messages}"
+    return f"{escaped(limits.topic)}: age {age}, bytes {size_limit}, messages {messages}"
 
 
 def message_line(message: Message) -> str:

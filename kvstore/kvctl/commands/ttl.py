@@ -20,6 +20,7 @@ Key = Annotated[str, typer.Argument(help="The key.")]
 
 
 def parse_ttl(text: str | None, origin: str) -> float | None:
+    """Parse a TTL into seconds, or return None if it was omitted. `origin` names the option in error messages."""
     if text is None:
         return None
     duration = seconds(text, origin)
@@ -30,7 +31,8 @@ def parse_ttl(text: str | None, origin: str) -> float | None:
 
 def new_ttl(text: str | None, persist: bool) -> float | None:
     """Return the TTL that the arguments of `expire` specify, or None for --persist."""
-    if persist == (text is not None):
+    has_duration = text is not None
+    if persist == has_duration:  # both or neither
         raise usage("expire: give either a duration or --persist")
     return parse_ttl(text, "expire")
 
@@ -96,6 +98,7 @@ async def increment(
 
     ttl_seconds = parse_ttl(ttl, "increment: --ttl")
     operation = txn.increment(os.fsencode(key), by, minimum=minimum, maximum=maximum, ttl=ttl_seconds)
-    # A txn would not match another client's plain increment with the same idempotency key, so do not use one.
+    # Unlike `_run`, this sends a plain increment. Wrapped in a txn, the request would not count as a repeat of another
+    # client's increment with the same idempotency key.
     response = await session.client._increment(operation, idempotency_key)
     write_result(IncrementResult.of(response), session.write_out)

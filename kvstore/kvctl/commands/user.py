@@ -9,9 +9,7 @@ import typer
 from kvstore.kvctl.commands.auth import warn_of_readers
 from kvstore.kvctl.commands.role import RoleName, write_names, write_permissions, write_role
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import (
-    write,
-)
+from kvstore.kvctl.formats import write
 from kvstore.kvctl.printers import response_json
 from kvstore.kvctl.session import NoFields, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
@@ -120,6 +118,7 @@ async def user_passwd(session: SimpleOrJson, name: UserName, interactive: Intera
 
     kvctl user passwd ann
     """
+    # Users who change their own password also send the current one.
     current = session.password if name == session.settings.user else ""
     password = new_password(interactive, "New password: " if current else "Password: ")
     if not password:

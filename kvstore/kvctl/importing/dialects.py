@@ -11,16 +11,19 @@ from kvstore.kvctl.importing.text import has_content
 
 NAMES_SHOWN: Final = 10
 
-_NODE_NAME: Final = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?([A-Za-z0-9_.-]+)(?:[^\S\n]*=|:[^\S\n])")
-_NODE_QUOTED: Final = re.compile(r"""\s*((["'`])(?:\\\2|(?!\2).)*\2)[^\S\n]*(?=[#\n])""", re.DOTALL)
+# `NAME=`, `export NAME =` or `NAME: `. [^\S\n] is any whitespace within a line.
+_NODE_NAME: Final = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?(?P<name>[A-Za-z0-9_.-]+)(?:[^\S\n]*=|:[^\S\n])")
+# "text", 'text' or `text`, which may span lines, before a comment or the end of a line. \2 is the opening quote.
+_NODE_QUOTED: Final = re.compile(r"""\s*(?P<with_quotes>(["'`])(?:\\\2|(?!\2).)*\2)[^\S\n]*(?=[#\n])""", re.DOTALL)
 
 
 def _read_python(text: str) -> Records:
     from dotenv.parser import parse_stream
 
-    for key, value, (source, line), is_invalid in parse_stream(io.StringIO(text)):
+    for key, value, (source, line_number), is_invalid in parse_stream(io.StringIO(text)):
+        # python-dotenv counts the blank lines before an assignment as its beginning.
         blank_lines = source.count("\n") - source.lstrip().count("\n")
-        place = f"line {line + blank_lines}"
+        place = f"line {line_number + blank_lines}"
         if key is not None and value is not None:
             yield text_record(place, key, value)
         elif key is not None or is_invalid:
@@ -28,27 +31,28 @@ def _read_python(text: str) -> Records:
 
 
 def _read_node(text: str) -> Records:
-    text += "\n"
+    text += "\n"  # so that the last line ends like the others
     start = 0
-    line = 1
+    line_number = 1
     while start < len(text):
         end = text.index("\n", start)
-        place = f"line {line}"
-        if name := _NODE_NAME.match(text, start):
-            quoted = _NODE_QUOTED.match(text, name.end())
+        place = f"line {line_number}"
+        if assignment := _NODE_NAME.match(text, start):
+            quoted = _NODE_QUOTED.match(text, assignment.end())
             if quoted:
                 end = text.index("\n", quoted.end())
-                value = quoted[1]
+                value = quoted["with_quotes"]
             else:
-                value = text[name.end() : end].partition("#")[0].strip()
-            yield _node_record(place, name[1], value)
+                value = text[assignment.end() : end].partition("#")[0].strip()
+            yield _node_record(place, assignment["name"], value)
         elif has_content(text[start:end]):
             yield Problem(place, "not of the form NAME=VALUE")
-        line += text.count("\n", start, end + 1)
+        line_number += text.count("\n", start, end + 1)
         start = end + 1
 
 
 def _node_record(place: str, name: str, value: str) -> Record | Problem:
+    """Return the record for a value that may still have its quotes. Only double quotes allow escapes."""
     if not value.startswith(("'", '"', "`")):
         return text_record(place, name, value)
 
@@ -63,23 +67,23 @@ def _node_record(place: str, name: str, value: str) -> Record | Problem:
 def _read_properties(text: str) -> Records:
     import javaproperties
 
-    line = 1
+    line_number = 1
     try:
         for element in javaproperties.parse(text):
             # Reject a lone backslash, because the javaproperties library and Java parse the next line differently.
             if element.source.lstrip(" \t\f").startswith("\\\n"):
-                yield Problem(f"line {line}", "the line has only a backslash; remove it")
+                yield Problem(f"line {line_number}", "the line has only a backslash; remove it")
             elif isinstance(element, javaproperties.KeyValue):
-                yield text_record(f"line {line}", element.key, element.value)
-            line += element.source.count("\n")
+                yield text_record(f"line {line_number}", element.key, element.value)
+            line_number += element.source.count("\n")
     except javaproperties.InvalidUEscapeError:
-        raise Unreadable(f"line {line}: \\u needs four hexadecimal digits; write a backslash as \\\\") from None
+        raise Unreadable(f"line {line_number}: \\u needs four hexadecimal digits; write a backslash as \\\\") from None
 
 
 DIALECTS: Final = {Format.ENV_PYTHON: _read_python, Format.ENV_NODE: _read_node, Format.PROPERTIES: _read_properties}
 
 
-def compared(records: Records, text: str, dialects: Iterable[Format], reading: Reading) -> Records:
+def with_dialect_warnings(records: Records, text: str, dialects: Iterable[Format], options: Reading) -> Records:
     """Yield the records, and warn if one of `dialects` would read different values from the same text."""
     values: dict[bytes, bytes] = {}
     for record in records:
@@ -94,13 +98,14 @@ def compared(records: Records, text: str, dialects: Iterable[Format], reading: R
         names = ", ".join(map(quote, keys[:NAMES_SHOWN]))
         if len(keys) > NAMES_SHOWN:
             names += f" and {len(keys) - NAMES_SHOWN} more"
-        reading.warn(
-            f"the file was read as {reading.format}, but --format {dialect} gives other values for "
+        options.warn(
+            f"the file was read as {options.format}, but --format {dialect} gives other values for "
             f"{names}; compare them with --dry-run"
         )
 
 
 def _differing_keys(values: dict[bytes, bytes], text: str, dialect: Format) -> list[bytes]:
+    """Return the keys to which `dialect` gives another value. Keys that it does not find are not compared."""
     try:
         other_values = {record.key: record.value for record in DIALECTS[dialect](text) if isinstance(record, Record)}
     except Unreadable:

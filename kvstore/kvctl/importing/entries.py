@@ -2,6 +2,13 @@
 
 etcd and kvstore encode both in base64, and Consul only the value. An entry that was written by hand may use `key_utf8`
 and `value_utf8` instead.
+
+    etcd, kvstore   {"key": "YQ==", "value": "Yg==", "create_revision": 2, "mod_revision": 2}
+    Consul          {"key": "a", "value": "Yg==", "flags": 0}
+    by hand         {"key_utf8": "a", "value_utf8": "b"}
+
+A word such as "mode" is also valid base64. If nothing shows which of the two is meant, the entry is refused. The user
+then decides: `options.base64` is True for --base64, False for --no-base64, and None without either flag.
 """
 
 import base64
@@ -17,10 +24,11 @@ from kvstore.kvctl.importing.trees import Mapping, Node, json_text
 
 Fields: TypeAlias = dict[str, Node]
 
-_ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision"})
-_METADATA_FIELDS: Final = _ETCD_FIELDS | {"key", "key_utf8", "version", "lease", "flags", "expires_at"}
+_REVISION_FIELDS: Final = frozenset({"create_revision", "mod_revision"})
+_KEY_AND_METADATA_FIELDS: Final = _REVISION_FIELDS | {"key", "key_utf8", "version", "lease", "flags", "expires_at"}
 _VALUE_FIELDS: Final = frozenset({"value", "value_utf8"})
-_WORD: Final = re.compile(r"[a-z0-9/]+|[A-Z0-9/]+|[A-Z][a-z]+[0-9]*")
+# Text without the mixed case that is typical of base64: "app/host", "PORT" or "Node1".
+_PLAIN_WORD: Final = re.compile(r"[a-z0-9/]+|[A-Z0-9/]+|[A-Z][a-z]+[0-9]*")
 
 
 def fields_of(node: Node) -> Fields:
@@ -49,41 +57,43 @@ def _has_value(fields: Fields) -> bool:
 
 def _has_revisions(fields: Fields) -> bool:
     """Return whether etcd or kvstore has written the entry, which then is certainly in base64."""
-    return not _ETCD_FIELDS.isdisjoint(fields)
+    return not _REVISION_FIELDS.isdisjoint(fields)
 
 
 def _unknown_fields(fields: Fields) -> set[str]:
-    return fields.keys() - _METADATA_FIELDS - _VALUE_FIELDS
+    return fields.keys() - _KEY_AND_METADATA_FIELDS - _VALUE_FIELDS
 
 
-def read_entry(entry: Node, place: str, reading: Reading) -> Records:
+def read_entry(entry: Node, place: str, options: Reading) -> Records:
+    """Yield the entry's record or its problem, and warn of what the import loses. `place` names its line."""
     fields = fields_of(entry)
     if is_set(fields, "lease"):
-        if reading.leased is Leased.SKIP:
-            reading.warn("keys with a lease are left out", place)
+        if options.leased is Leased.SKIP:
+            options.warn("keys with a lease are left out", place)
             return
-        if reading.leased is None and reading.format is not Format.JSONL:
+        # Only JSON Lines, which `kvctl export` writes, may have leases without a --leased option.
+        if options.leased is None and options.format is not Format.JSONL:
             yield Problem(place, "the key has a lease and would never expire; pass --leased skip or --leased keep")
             return
-        reading.warn("keys are stored without their lease and will not expire", place)
-    _warn_of_losses(fields, place, reading)
+        options.warn("keys are stored without their lease and will not expire", place)
+    _warn_of_losses(fields, place, options)
 
     try:
-        key, value = decode_entry(entry, reading)
+        key, value = decode_entry(entry, options)
         yield Record(place, key, value, _deadline(fields))
     except ValueError as error:
         yield Problem(place, f"{error}{_format_advice(fields)}")
 
 
-def _warn_of_losses(fields: Fields, place: str, reading: Reading) -> None:
+def _warn_of_losses(fields: Fields, place: str, options: Reading) -> None:
     if is_set(fields, "flags"):
-        reading.warn("Consul's flags are not stored", place)
+        options.warn("Consul's flags are not stored", place)
     if any(fields[name].value is None for name in _VALUE_FIELDS & fields.keys()):
-        reading.warn("null is stored as an empty value", place)
-    if "key_utf8" in fields and fields.keys() <= _METADATA_FIELDS:
-        reading.warn("a key without a value is stored with an empty one", place)
+        options.warn("null is stored as an empty value", place)
+    if "key_utf8" in fields and fields.keys() <= _KEY_AND_METADATA_FIELDS:
+        options.warn("a key without a value is stored with an empty one", place)
     if _has_value(fields) and _unknown_fields(fields):
-        reading.warn(f"fields other than the key and the value are not stored{_format_advice(fields)}", place)
+        options.warn(f"fields other than the key and the value are not stored{_format_advice(fields)}", place)
 
 
 def _format_advice(fields: Fields) -> str:
@@ -95,68 +105,71 @@ def _format_advice(fields: Fields) -> str:
 
 
 def _deadline(fields: Fields) -> float | None:
+    """Return the Unix time at which the key expires, or None if it has no TTL. Raises ValueError."""
     if not is_set(fields, "expires_at"):
         return None
     with suppress(ValueError):
         moment = datetime.fromisoformat(str(fields["expires_at"].value))
         if moment.tzinfo:
-            duration_ms("ttl", max(moment.timestamp() - time.time(), 1))  # raises if the TTL is too long
+            ttl = max(moment.timestamp() - time.time(), 1)  # a time in the past is valid too
+            duration_ms("ttl", ttl)  # raises if the TTL is too long
             return moment.timestamp()
     raise ValueError('"expires_at" must be a time such as 2030-01-31T18:00:00Z, at most 100 years from now')
 
 
 def is_set(fields: Fields, name: str) -> bool:
+    """Return whether the field exists and is not null, empty, 0 or false. The parser keeps the last two as text."""
     return name in fields and fields[name].value not in (None, "", "0", "false")
 
 
-def decode_entry(entry: Node, reading: Reading) -> tuple[bytes, bytes]:
+def decode_entry(entry: Node, options: Reading) -> tuple[bytes, bytes]:
     """Return (key, value). Raises ValueError with a message for the user."""
     fields = _checked_fields(entry)
-    is_consul = reading.format is Format.CONSUL or "flags" in fields
-    if reading.base64 is False:
+    is_consul = options.format is Format.CONSUL or "flags" in fields
+    if options.base64 is False:
         _refuse_encoded(fields, is_consul)
         return _plain_key(fields), _plain_value(fields)
     if is_consul:
-        return _plain_key(fields), _value(fields, is_base64=True)
+        return _plain_key(fields), _decode_value(fields, is_surely_base64=True)
 
-    is_base64 = reading.base64 or _has_revisions(fields)
+    is_surely_base64 = options.base64 or _has_revisions(fields)
     if "key_utf8" in fields:
-        return _plain_key(fields), _value(fields, is_base64=is_base64)
+        return _plain_key(fields), _decode_value(fields, is_surely_base64=is_surely_base64)
 
-    key = _decoded(fields, "key")
-    if not is_base64 and _may_be_plain(fields, key):
-        raise _ambiguous("key")
-    return key, _value(fields, is_base64=True)
+    key = _decode_base64(fields, "key")
+    if not is_surely_base64 and _key_may_be_plain(fields, key):
+        raise _ambiguity_error("key")
+    return key, _decode_value(fields, is_surely_base64=True)  # a key in base64 implies a value in base64
 
 
 def _plain_key(fields: Fields) -> bytes:
     node = fields.get("key_utf8") or fields["key"]
     if isinstance(node.value, list | Mapping | None):
         raise ValueError("the key is not text")
-    return _plain(node)
+    return _plain_bytes(node)
 
 
 def _plain_value(fields: Fields) -> bytes:
     for name in ("value_utf8", "value"):
         if name in fields:
-            return _plain(fields[name])
+            return _plain_bytes(fields[name])
     return b""
 
 
-def _value(fields: Fields, *, is_base64: bool) -> bytes:
+def _decode_value(fields: Fields, *, is_surely_base64: bool) -> bytes:
     """Return the entry's value. Unless it is known to be base64, refuse one that could also be a plain word."""
     if "value_utf8" in fields:
-        return _plain(fields["value_utf8"])
+        return _plain_bytes(fields["value_utf8"])
     if "value" not in fields or fields["value"].value is None:
         return b""
 
-    value = _decoded(fields, "value")
-    if not is_base64 and _WORD.fullmatch(_text(fields, "value")):
-        raise _ambiguous("value")
+    value = _decode_base64(fields, "value")
+    if not is_surely_base64 and _PLAIN_WORD.fullmatch(_field_text(fields, "value")):
+        raise _ambiguity_error("value")
     return value
 
 
-def _text(fields: Fields, name: str) -> str:
+def _field_text(fields: Fields, name: str) -> str:
     return str(fields[name].value) if name in fields else ""
 
 
@@ -170,7 +183,7 @@ def _checked_fields(entry: Node) -> Fields:
         raise ValueError('neither "key" (base64) nor "key_utf8"; for a nested document, pass --format json')
     if is_set(fields, "erased"):
         raise ValueError("the value was erased")
-    if _text(fields, "type") == "DELETE":
+    if _field_text(fields, "type") == "DELETE":
         raise ValueError("this is a deletion from a history, not a key")
     # Exports omit empty values, so a missing value is an error only if an unknown field might hold it instead.
     others = _unknown_fields(fields)
@@ -187,32 +200,35 @@ def _refuse_encoded(fields: Fields, is_consul: bool) -> None:
     has_encoded_key = "key" in fields and not is_consul
     name = "key" if has_encoded_key else "value"
     try:
-        text = _decoded(fields, name).decode()
-    except (KeyError, ValueError):
+        text = _decode_base64(fields, name).decode()
+    except (KeyError, ValueError):  # the field is missing, or is not text in base64
         return
-    if text and "".join(text.split()).isprintable():
+    # Plain text that happens to be valid base64 rarely decodes to readable text.
+    without_whitespace = "".join(text.split())
+    if text and without_whitespace.isprintable():
         raise ValueError(f'"{name}" is base64, as in any dump; omit --no-base64, or use "{name}_utf8" for text')
 
 
-def _may_be_plain(fields: Fields, decoded: bytes) -> bool:
+def _key_may_be_plain(fields: Fields, decoded_key: bytes) -> bool:
     """Return whether the key may be text that happens to be valid base64, such as "mode" or "app/host"."""
-    key = _text(fields, "key")
-    value = _text(fields, "value")
-    if key.endswith("="):
+    key = _field_text(fields, "key")
+    value = _field_text(fields, "value")
+    if key.endswith("="):  # the padding of base64
         return False
-    if not decoded.decode(errors="surrogateescape").isprintable():
+    if not decoded_key.decode(errors="surrogateescape").isprintable():
         return True
-    return bool(_WORD.fullmatch(key) and not value.endswith("="))
+    return bool(_PLAIN_WORD.fullmatch(key) and not value.endswith("="))
 
 
-def _ambiguous(name: str) -> ValueError:
+def _ambiguity_error(name: str) -> ValueError:
     return ValueError(
         f'"{name}" could be base64 or plain text; use "{name}_utf8" for text, '
         "or pass --base64 or --no-base64 if all entries are alike"
     )
 
 
-def _plain(node: Node) -> bytes:
+def _plain_bytes(node: Node) -> bytes:
+    """Return text as it is, null as an empty value, and a list or an object as JSON."""
     if node.value is None:
         return b""
     if isinstance(node.value, str):
@@ -220,9 +236,9 @@ def _plain(node: Node) -> bytes:
     return json_text(node).encode()
 
 
-def _decoded(fields: Fields, name: str) -> bytes:
+def _decode_base64(fields: Fields, name: str) -> bytes:
     node = fields[name]
-    if isinstance(node.value, str) and not node.is_literal:
+    if isinstance(node.value, str) and not node.is_literal:  # a literal, such as 1234 or true, is never base64
         with suppress(ValueError):
             return base64.b64decode(node.value, validate=True)
 

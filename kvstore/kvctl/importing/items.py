@@ -45,6 +45,7 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
 
     for folder, folders, files in os.walk(root, onerror=refuse):
         folders.sort()
+        # `os.walk` silently skips links to folders. Treat them as files, so that they are reported.
         linked_folders = [name for name in folders if os.path.islink(os.path.join(folder, name))]
         for name in sorted(files + linked_folders):
             path = os.path.join(folder, name)
@@ -99,13 +100,15 @@ class Staged:
 
     def __iter__(self) -> Iterator[Item]:
         for key, place, value, deadline in self._db.execute("SELECT * FROM records ORDER BY rowid"):
-            yield Item(place, key, len(value), _stamp(key, value, deadline), partial(bytes, value), deadline)
+            stamp = _stamp(key, value, deadline)
+            yield Item(name=place, key=key, size=len(value), stamp=stamp, load=partial(bytes, value), deadline=deadline)
 
     def close(self) -> None:
         self._db.close()
 
 
 def _stamp(key: bytes, value: bytes, deadline: float | None) -> int:
+    """Return one hash of the deadline, the key and the value. Each step is the seed of the next."""
     expiry_second = max(int(deadline or 0), 0)
     key_hash = xxhash.xxh3_64_intdigest(key, seed=expiry_second)
     return xxhash.xxh3_64_intdigest(value, seed=key_hash)

@@ -22,15 +22,18 @@ if TYPE_CHECKING:
 
 PAGE_KEYS: Final = 10_000
 BACKOFF_SECONDS_MAX: Final = 2.0
+TTL_SECONDS_MIN: Final = 0.001  # for a key whose deadline passes during the import
 
 R = TypeVar("R")
 
 
 @dataclass(slots=True)
 class Import:
+    """One run of `kvctl import`. Call `prepare`, and then `put_all`."""
+
     client: "Client"
     journal: Journal
-    acked_file: IO[bytes]
+    acked_file: IO[bytes]  # the file of --acked, which gets a JSON line for each acknowledged put
     left_out: LeftOut
     retry_seconds: float  # how long each put is retried
     acknowledged: int = 0
@@ -46,18 +49,19 @@ class Import:
 
     async def prepare(self, prefix: bytes, resume: bool) -> None:
         """Load the journal, and find out which of its keys the cluster still has."""
-        first = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
-        self.earlier_entries = self.journal.load(first.header.cluster_id, resume)
+        # This read only serves to learn the cluster's ID.
+        probe = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
+        self.earlier_entries = self.journal.load(probe.header.cluster_id, resume)
         if not self.earlier_entries:
             return
-        key = prefix or b"\0"
+        key = prefix or b"\0"  # a key cannot be empty, so \0 is the first of all keys
         end = prefix_end(prefix)
         while True:
             page = await self._with_retries(partial(self.client.get, key, end, limit=PAGE_KEYS, keys_only=True))
             self.revisions |= {kv.key: kv.mod_revision for kv in page.kvs}
             if not page.more:
                 return
-            key = page.kvs[-1].key + b"\0"
+            key = page.kvs[-1].key + b"\0"  # the first possible key after this page
 
     async def put_all(self, items: Iterator[Item], concurrency: int, progress: Progress) -> None:
         """Put all items. The workers share the iterator, so at most `concurrency` values are in memory."""
@@ -99,7 +103,7 @@ class Import:
     async def _put(self, item: Item, value: bytes) -> PutResult:
         if item.deadline is not None:
             try:
-                return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), 0.001))
+                return await self.client.put(item.key, value, ttl=max(item.deadline - time.time(), TTL_SECONDS_MIN))
             except (errors.Unimplemented, errors.UpgradeRequired):  # the server is etcd, or some members are too old
                 self.warn(TTLS_UNSUPPORTED, item.name)
         return await self.client.put(item.key, value)

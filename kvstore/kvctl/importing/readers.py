@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from kvstore.kvctl.importing.detection import detect_format, format_by_name
-from kvstore.kvctl.importing.dialects import DIALECTS, compared
+from kvstore.kvctl.importing.dialects import DIALECTS, with_dialect_warnings
 from kvstore.kvctl.importing.dumps import dump_format, read_dump, read_lines
 from kvstore.kvctl.importing.env import NOT_EXPANDED, read_env
 from kvstore.kvctl.importing.nested import read_nested
@@ -16,92 +16,96 @@ from kvstore.kvctl.importing.text import lines, whole
 from kvstore.kvctl.importing.trees import Node, json_text, parse_json, parse_toml
 from kvstore.kvctl.importing.yaml_trees import parse_yaml
 
+# A time with more than microseconds: 07:32:00.123456789.
 _NANOSECONDS: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{6,}[1-9]")
+# `---`, or a line such as `name:` or `name: |` that is followed by an indented line or a list item.
 _YAML_BLOCK: Final = re.compile(r"^---|: *[|>]?-?\n[ -]", re.MULTILINE)
-_YAML_NO_BREAK: Final = re.compile(r"^[^:#\n]*:\xa0", re.MULTILINE)
+_YAML_NO_BREAK: Final = re.compile(r"^[^:#\n]*:\xa0", re.MULTILINE)  # `name:` followed by a no-break space
 
 
-def read(text: IO[str], source: Path, reading: Reading) -> Records:
-    """Yield the records of a file, and set `reading.format` if it was not given. Raises Unreadable."""
-    is_detected = reading.format is None
-    rivals = []  # other formats that the file may have, and whose values are compared with those that were read
+def read(text: IO[str], source: Path, options: Reading) -> Records:
+    """Yield the records of a file, and set `options.format` if it was not given. Raises Unreadable."""
+    is_detected = options.format is None
+    other_formats = []  # formats that the file may also have; the user is warned if they give other values
     if is_detected:
-        reading.format = detect_format(text, source, reading)
+        options.format = detect_format(text, source, options)
         if not format_by_name(source):  # the content of a Java properties file can look like .env or YAML
-            rivals.append(Format.PROPERTIES)
+            other_formats.append(Format.PROPERTIES)
 
     try:
-        match reading.format:
+        match options.format:
             case Format.JSONL:
-                yield from read_lines(lines(text), reading)
+                yield from read_lines(lines(text), options)
             case Format.CSV:
-                yield from read_table(text, reading)
+                yield from read_table(text, options)
             case Format.ENV:
-                yield from _read_env(whole(text), rivals, reading)
+                yield from _read_env(whole(text), other_formats, options)
             case Format.ENV_PYTHON | Format.ENV_NODE | Format.PROPERTIES:
-                yield from _read_dialect(whole(text), reading.format, reading)
+                yield from _read_dialect(whole(text), options.format, options)
             case Format.YAML:
-                yield from _read_yaml(whole(text), rivals, reading)
+                yield from _read_yaml(whole(text), other_formats, options)
             case Format.TOML:
-                yield from _read_toml(whole(text), reading)
-            case _:
-                yield from _read_json(whole(text), is_detected, reading)
+                yield from _read_toml(whole(text), options)
+            case _:  # JSON, or a dump of etcd or Consul
+                yield from _read_json(whole(text), is_detected, options)
     except RecursionError:
         raise Unreadable("the document is nested too deeply") from None
-    _refuse_unused_options(reading)
+    _refuse_unused_options(options)  # only now, because reading JSON may refine the format
 
 
-def _read_env(content: str, rivals: list[Format], reading: Reading) -> Records:
-    records = read_env(content, reading)
-    return compared(records, content, [Format.ENV_PYTHON, Format.ENV_NODE, *rivals], reading)
+def _read_env(content: str, other_formats: list[Format], options: Reading) -> Records:
+    records = read_env(content, options)
+    return with_dialect_warnings(records, content, [Format.ENV_PYTHON, Format.ENV_NODE, *other_formats], options)
 
 
-def _read_dialect(content: str, dialect: Format, reading: Reading) -> Records:
+def _read_dialect(content: str, dialect: Format, options: Reading) -> Records:
     if "${" in content:
-        reading.warn(NOT_EXPANDED)
+        options.warn(NOT_EXPANDED)
     return DIALECTS[dialect](content)
 
 
-def _read_yaml(content: str, rivals: list[Format], reading: Reading) -> Records:
+def _read_yaml(content: str, other_formats: list[Format], options: Reading) -> Records:
     if match := _YAML_NO_BREAK.search(content):
         line = content.count("\n", 0, match.start()) + 1
-        reading.warn("a colon before a no-break space (U+00A0) does not end a key", f"line {line}")
+        options.warn("a colon before a no-break space (U+00A0) does not end a key", f"line {line}")
 
-    records = read_nested(parse_yaml(content), reading)
+    records = read_nested(parse_yaml(content), options)
     if _YAML_BLOCK.search(content):  # no other format has blocks
         return records
-    return compared(records, content, rivals, reading)
+    return with_dialect_warnings(records, content, other_formats, options)
 
 
-def _read_toml(content: str, reading: Reading) -> Records:
+def _read_toml(content: str, options: Reading) -> Records:
     documents = parse_toml(content)
+    # The parser cuts unquoted times to microseconds. Such times are in the text, but not in the parsed document.
     without_comments = re.sub(r"#.*", "", content)
     precise_times = set(_NANOSECONDS.findall(without_comments))
     if precise_times:
         cut_times = precise_times.difference(_NANOSECONDS.findall(json_text(documents[0])))
         if cut_times:
-            reading.warn(f"times such as {min(cut_times)} are cut to microseconds; quote them to keep all digits")
-    return read_nested(documents, reading)
+            options.warn(f"times such as {min(cut_times)} are cut to microseconds; quote them to keep all digits")
+    return read_nested(documents, options)
 
 
-def _read_json(content: str, is_detected: bool, reading: Reading) -> Records:
+def _read_json(content: str, is_detected: bool, options: Reading) -> Records:
+    """Read a nested document or a dump. A detected `options.format` is refined to the kind of dump."""
     documents = _json_documents(content)
     if is_detected and documents:
-        reading.format = dump_format(documents[0]) or Format.JSON
-    if reading.format is Format.JSON:
-        return read_nested(documents, reading)
-    return read_dump(documents, reading)
+        options.format = dump_format(documents[0]) or Format.JSON
+    if options.format is Format.JSON:
+        return read_nested(documents, options)
+    return read_dump(documents, options)
 
 
-def _refuse_unused_options(reading: Reading) -> None:
+def _refuse_unused_options(options: Reading) -> None:
     for flag, value, formats in (
-        ("--base64", reading.base64, (Format.JSONL, Format.ETCD, Format.CONSUL)),
-        ("--document", reading.document, (Format.JSON, Format.YAML)),
-        ("--key-column", reading.key_column, (Format.CSV,)),
-        ("--value-column", reading.value_column, (Format.CSV,)),
+        ("--base64", options.base64, (Format.JSONL, Format.ETCD, Format.CONSUL)),
+        ("--document", options.document, (Format.JSON, Format.YAML)),
+        ("--key-column", options.key_column, (Format.CSV,)),
+        ("--value-column", options.value_column, (Format.CSV,)),
     ):
-        if value and reading.format not in formats:
-            raise Unreadable(f"{flag} does not apply to the format {reading.format}")
+        if value and options.format not in formats:
+            raise Unreadable(f"{flag} does not apply to the format {options.format}")
 
 
 def _json_documents(text: str) -> list[Node]:

@@ -23,6 +23,8 @@ class Format(StrEnum):
 
 
 class Leased(StrEnum):
+    """What to do with the keys of a dump that had a lease."""
+
     KEEP = "keep"
     SKIP = "skip"
 
@@ -55,12 +57,12 @@ class Unreadable(ValueError):
 class Reading:
     """The user's options for reading a source, and the warnings that were printed about it."""
 
-    format: Format | None = None
-    encoding: str = ""
-    separator: str = "/"
-    key_column: str = ""
+    format: Format | None = None  # None until it is detected, unless --format is given
+    encoding: str = ""  # detected if empty
+    separator: str = "/"  # joins the levels of a nested document in a key
+    key_column: str = ""  # a CSV column's name or number; found in the header if empty
     value_column: str = ""
-    base64: bool | None = None
+    base64: bool | None = None  # None if neither --base64 nor --no-base64 is given
     leased: Leased | None = None
     allow_empty: bool = False
     document: int | None = None  # which document of the file to import, counted from 1

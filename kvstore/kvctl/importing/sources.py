@@ -22,11 +22,13 @@ PROBLEMS_SHOWN: Final = 20
 
 @dataclass(slots=True)
 class Source:
+    """A directory or a file to import. A file's records are staged: they wait in a temporary database."""
+
     path: Path  # "-" is stdin
     prefix: bytes
-    reading: Reading
+    options: Reading
     request_bytes_max: int
-    skip_invalid: bool | None
+    skip_invalid: bool | None  # None skips invalid items only in a directory or in JSON Lines
     left_out: LeftOut
 
     @contextmanager
@@ -38,51 +40,52 @@ class Source:
             yield self._writable(files), count
         else:
             with closing(Staged(self.prefix, self.request_bytes_max)) as staged:
-                self._check_file(staged)
+                self._stage_and_check_file(staged)
                 yield self._writable(iter(staged)), len(staged)
 
     def _check_folder(self) -> int:
         """Return the number of valid files."""
+        # This scan is quiet, because the scan that yields the items reports the same files.
         invalid = LeftOut(quiet=True)
         count = sum(1 for _ in scan_folder(self.path, self.prefix, self.request_bytes_max, invalid))
         if self.skip_invalid is False:
-            self._refuse_any(Problem(name, reason) for name, reason in invalid.reasons.items())
+            self._fail_on_problems(Problem(name, reason) for name, reason in invalid.reasons.items())
         return count
 
-    def _check_file(self, staged: Staged) -> None:
+    def _stage_and_check_file(self, staged: Staged) -> None:
         try:
-            self._refuse_any(self._stage(staged))
+            self._fail_on_problems(self._stage(staged))
         except Unreadable as error:
-            raise self._refusal(str(error)) from None
+            raise self._failure(str(error)) from None
         except sqlite3.Error as error:
-            raise self._refusal(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
+            raise self._failure(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
 
         # Empty JSON Lines input is a valid export of zero keys. In other formats, empty input usually means that
         # the previous command in the pipeline failed.
-        may_be_empty = self.reading.format is Format.JSONL or self.reading.allow_empty
+        may_be_empty = self.options.format is Format.JSONL or self.options.allow_empty
         if not len(staged) and not may_be_empty:
-            raise self._refusal("there are no records; if that is expected, pass --allow-empty")
+            raise self._failure("there are no records; if that is expected, pass --allow-empty")
 
     def _writable(self, items: Iterator[Item]) -> Iterator[Item]:
         """Skip the items that are valid but must not be written, and report their number at the end."""
-        skipped: dict[str, tuple[int, bytes]] = {}
+        skipped: dict[str, tuple[int, bytes]] = {}  # the number of keys and the first key, by cause
         for item in items:
-            if is_protected(item.key, self.prefix):
+            if is_protected(item.key, self.prefix):  # writing the key would publish a message or move an offset
                 cause = INTERNAL_SKIPPED
             elif item.deadline is not None and item.deadline <= time.time():
                 cause = "keys are skipped because they have expired"
             else:
                 yield item
                 continue
-            count, first = skipped.get(cause, (0, item.key))
-            skipped[cause] = count + 1, first
-        for cause, (count, first) in skipped.items():
-            self.reading.warn(f"{cause} ({count}, such as {quote(first)})")
+            count, first_key = skipped.get(cause, (0, item.key))
+            skipped[cause] = count + 1, first_key
+        for cause, (count, first_key) in skipped.items():
+            self.options.warn(f"{cause} ({count}, such as {quote(first_key)})")
 
     def _stage(self, staged: Staged) -> Iterator[Problem]:
         """Add the source's records to `staged`, and yield the problems that must fail the import."""
-        with opened(self.path, self.reading) as text:
-            for record in read(text, self.path, self.reading):
+        with opened(self.path, self.options) as text:
+            for record in read(text, self.path, self.options):
                 problem = record if isinstance(record, Problem) else staged.add(record)
                 if problem is None:
                     continue
@@ -93,23 +96,25 @@ class Source:
 
     def _skips_invalid_records(self) -> bool:
         if self.skip_invalid is None:
-            return self.reading.format is Format.JSONL
+            return self.options.format is Format.JSONL
         return self.skip_invalid
 
-    def _refuse_any(self, problems: Iterator[Problem]) -> None:
+    def _fail_on_problems(self, problems: Iterator[Problem]) -> None:
+        """If there are problems, print the first ones and raise Failure."""
         count = 0
         advice = "--skip-invalid imports the others"
-        for count, problem in enumerate(problems, 1):
+        for problem in problems:
+            count += 1
             if count <= PROBLEMS_SHOWN:
                 print(f"invalid: {problem.place}: {problem.cause}", file=sys.stderr)
             if problem.is_collision:
                 advice = "give each key one value"
-                if self.reading.format in (Format.JSON, Format.YAML, Format.TOML):
-                    advice += f", or if a name contains {self.reading.separator!r}, pass another --separator"
+                if self.options.format in (Format.JSON, Format.YAML, Format.TOML):
+                    advice += f", or if a name contains {self.options.separator!r}, pass another --separator"
         if count:
             records_are = "1 record is" if count == 1 else f"{count} records are"
-            raise self._refusal(f"{records_are} invalid, see above; {advice}")
+            raise self._failure(f"{records_are} invalid, see above; {advice}")
 
-    def _refusal(self, cause: str) -> Failure:
+    def _failure(self, cause: str) -> Failure:
         name = "stdin" if str(self.path) == "-" else self.path
         return Failure(f"{name}: {cause}; nothing was imported")

@@ -10,8 +10,10 @@ from kvstore.kvctl.importing.records import Problem, Reading, Record, Records, U
 from kvstore.kvctl.importing.text import CHARACTERS_MAX, lines
 
 HEAD_LINES: Final = 50  # the header must be within this many lines of the top
+_SAMPLE_ROWS: Final = 10  # without a header, this many rows determine the delimiter
 _DELIMITERS: Final = ",;\t|"
-_SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*\s*', re.IGNORECASE)
+# A first line that names the delimiter for Excel, such as `sep=;`. It may be quoted and followed by empty cells.
+_SEP_LINE: Final = re.compile(r'"?sep=(?P<delimiter>.)"?[,;\t]*\s*', re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,8 +21,8 @@ class Layout:
     delimiter: str
     lines_before: int  # the number of lines above the first record
     header: list[str]  # the column names, which are "" if the file has no header
-    key: int
-    value: int
+    key_index: int  # the column of the keys, from 0
+    value_index: int
     is_padded: bool = False  # the header has spaces after its delimiters, so the rows are assumed to have them too
 
     @property
@@ -30,40 +32,48 @@ class Layout:
         return max(named_columns, default=len(self.header))
 
 
-def find_layout(text: IO[str], reading: Reading) -> Layout | None:
+def find_layout(text: IO[str], options: Reading) -> Layout | None:
     """Return None if the file has no header with a key and a value column. Raises Unreadable."""
-    csv.field_size_limit(CHARACTERS_MAX)
+    csv.field_size_limit(CHARACTERS_MAX)  # for the whole process; the default would reject large values
     head = list(islice(lines(text), HEAD_LINES))
     delimiters = _DELIMITERS
-    start = 0
+    skipped_lines = 0
     sep_line = _SEP_LINE.fullmatch(head[0]) if head else None
     if sep_line:
-        delimiters = sep_line[1]
-        start = 1
+        delimiters = sep_line["delimiter"]
+        skipped_lines = 1
 
-    if reading.key_column.isdecimal() and reading.value_column.isdecimal():
-        key = int(reading.key_column) - 1
-        value = int(reading.value_column) - 1
-        return _numbered(head[start:], delimiters, start, key, value)
+    # Columns that are given by number, from 1, mean that the file has no header.
+    if options.key_column.isdecimal() and options.value_column.isdecimal():
+        key_index = int(options.key_column) - 1
+        value_index = int(options.value_column) - 1
+        return _layout_without_header(head[skipped_lines:], delimiters, skipped_lines, key_index, value_index)
 
-    for number, line in enumerate(head[start:], start + 1):
+    for line_number, line in enumerate(head[skipped_lines:], skipped_lines + 1):
         for delimiter in delimiters:
-            if layout := _from_header(line, number, delimiter, reading):
+            if layout := _layout_from_header(line, line_number, delimiter, options):
                 return layout
     return None
 
 
-def _from_header(line: str, number: int, delimiter: str, reading: Reading) -> Layout | None:
+def _layout_from_header(line: str, line_number: int, delimiter: str, options: Reading) -> Layout | None:
     """Return the layout if the line is a header with this delimiter."""
     names = _normalized(_cells(line, delimiter))
     default_key = "key" if "key" in names else "name"
-    key = reading.key_column.casefold() or default_key
-    value = reading.value_column.casefold() or "value"
-    if key not in names or value not in names:
+    key_title = options.key_column.casefold() or default_key
+    value_title = options.value_column.casefold() or "value"
+    if key_title not in names or value_title not in names:
         return None
-    if names.count(key) > 1 or names.count(value) > 1:
-        raise Unreadable(f"line {number}: two columns have the same name")
-    return Layout(delimiter, number, names, names.index(key), names.index(value), is_padded=f"{delimiter} " in line)
+    if names.count(key_title) > 1 or names.count(value_title) > 1:
+        raise Unreadable(f"line {line_number}: two columns have the same name")
+    return Layout(
+        delimiter,
+        line_number,
+        names,
+        names.index(key_title),
+        names.index(value_title),
+        is_padded=f"{delimiter} " in line,
+    )
 
 
 def _normalized(cells: list[str]) -> list[str]:
@@ -74,38 +84,42 @@ def _cells(line: str, delimiter: str) -> list[str]:
     return next(csv.reader([line], delimiter=delimiter, skipinitialspace=delimiter != " "), [])
 
 
-def _numbered(head: list[str], delimiters: str, start: int, key: int, value: int) -> Layout | None:
+def _layout_without_header(
+    head: list[str], delimiters: str, skipped_lines: int, key_index: int, value_index: int
+) -> Layout | None:
     """Return the layout of a file without a header.
 
     Chooses the delimiter that gives each of the first rows the same number of columns.
     """
     layouts = []
     for delimiter in delimiters:
-        first_rows = islice(csv.reader(head, delimiter=delimiter), 10)
+        first_rows = islice(csv.reader(head, delimiter=delimiter), _SAMPLE_ROWS)
         widths = {len(row) for row in first_rows if row}
         if len(widths) != 1:
             continue
         (width,) = widths
-        if key in range(width) and value in range(width):
-            layouts.append(Layout(delimiter, start, [""] * width, key, value))
+        if key_index in range(width) and value_index in range(width):
+            layouts.append(Layout(delimiter, skipped_lines, [""] * width, key_index, value_index))
 
     if len(layouts) != 1:
         raise Unreadable("no single delimiter gives the first rows these columns; add a header, such as key,value")
     return layouts[0]
 
 
-def read_table(text: IO[str], reading: Reading) -> Records:
-    layout = find_layout(text, reading)
+def read_table(text: IO[str], options: Reading) -> Records:
+    layout = find_layout(text, options)
     if layout is None:
         raise Unreadable(
             "line 1: no header with the columns key and value; name them with --key-column and --value-column, "
             "or pass --key-column 1 --value-column 2 if there is no header"
         )
     rest = lines(text)
-    _warn_of_losses(layout, list(islice(rest, layout.lines_before)), reading)
+    head = list(islice(rest, layout.lines_before))  # this advances `rest` to the first record
+    _warn_of_losses(layout, head, options)
 
     rows = csv.reader(rest, delimiter=layout.delimiter, skipinitialspace=layout.is_padded, strict=True)
     while True:
+        # A row may span lines, so its first line is noted before the row is read.
         place = f"line {layout.lines_before + rows.line_num + 1}"
         try:
             row = next(rows, None)
@@ -117,16 +131,16 @@ def read_table(text: IO[str], reading: Reading) -> Records:
             yield _record(row, place, layout)
 
 
-def _warn_of_losses(layout: Layout, head: list[str], reading: Reading) -> None:
+def _warn_of_losses(layout: Layout, head: list[str], options: Reading) -> None:
     """Warn of other columns, and of text above the header, which is the last line of `head`."""
-    stored = (layout.key, layout.value)
+    stored = (layout.key_index, layout.value_index)
     others = [name for index, name in enumerate(layout.header) if name and index not in stored]
     if others:
-        reading.warn(f"these columns are not stored: {', '.join(map(repr, others))}")
+        options.warn(f"these columns are not stored: {', '.join(map(repr, others))}")
 
     for number, line in enumerate(head[:-1], 1):
         if any(_cells(line, layout.delimiter)) and not _SEP_LINE.fullmatch(line):
-            reading.warn("lines above the header are not stored", f"line {number}")
+            options.warn("lines above the header are not stored", f"line {number}")
 
 
 def _is_data(row: list[str], layout: Layout) -> bool:
@@ -145,11 +159,11 @@ def _record(row: list[str], place: str, layout: Layout) -> Record | Problem:
         cause = f"expected {width} cells but found {len(row)}; quote a value that contains {layout.delimiter!r}"
         return Problem(place, cause)
 
-    key = row[layout.key]
+    key = row[layout.key_index]
     if layout.is_padded:
         key = key.strip()
     if not key.strip():
         return Problem(place, "an empty key")
     if key != key.strip():
         return Problem(place, f"the key {key!r} starts or ends with a space")
-    return text_record(place, key, row[layout.value])
+    return text_record(place, key, row[layout.value_index])

@@ -16,14 +16,15 @@ from kvstore.kvctl.importing.records import Reading, Unreadable
 CHUNK_BYTES: Final = 1 << 20
 CHARACTERS_MAX: Final = 256 << 20  # maximum length of a line or document, which must fit in memory
 
-_MARKS: Final = {
+_BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF32_LE: "utf-32",  # tested first, because this BOM begins with the BOM of UTF-16
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
     codecs.BOM_UTF8: "utf-8",
 }
-_ARCHIVES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xd0\xcf\x11\xe0")
+# The first bytes of zip (including .xlsx), gzip, zstd and .xls files.
+_ARCHIVE_SIGNATURES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xd0\xcf\x11\xe0")
 # Almost any bytes decode as Windows-1252, so this pattern looks for signs of another encoding: UTF-8 sequences, long
 # runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
 _NOT_WESTERN: Final = re.compile(
@@ -33,7 +34,7 @@ _NOT_WESTERN: Final = re.compile(
 
 
 @contextmanager
-def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
+def opened(source: Path, options: Reading) -> Iterator[IO[str]]:
     """Yield a file, or stdin for "-", as a text stream.
 
     The stream is seekable, decodes without errors, and keeps its line endings.
@@ -46,7 +47,7 @@ def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
             file = stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(pipe, file)
 
-        encoding = _encoding(file, reading)
+        encoding = _choose_encoding(file, options)
         if encoding == "utf-8":
             encoding = "utf-8-sig"  # drops a byte order mark
         file.seek(0)
@@ -54,6 +55,7 @@ def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
 
 
 def lines(text: IO[str]) -> Iterator[str]:
+    """Rewind the file, and yield its lines."""
     text.seek(0)
     while line := text.readline(CHARACTERS_MAX + 1):
         yield _bounded(line).removeprefix("\ufeff")  # concatenated files have a byte order mark in each part
@@ -78,28 +80,34 @@ def _bounded(text: str) -> str:
     return text
 
 
-def _encoding(file: IO[bytes], reading: Reading) -> str:
+def _choose_encoding(file: IO[bytes], options: Reading) -> str:
+    """Return an encoding that decodes the whole file. Warns if it falls back to Windows-1252. Raises Unreadable."""
     file.seek(0)
     start = file.read(4096)
-    if start.startswith(_ARCHIVES):
+    if start.startswith(_ARCHIVE_SIGNATURES):
         raise Unreadable("this is a compressed file or a workbook; unpack it, or save it as CSV")
 
-    stated = _canonical_name(reading.encoding) if reading.encoding else _marked_encoding(start)
-    encoding = stated or "utf-8"
-    line = _undecodable_line(file, encoding)
-    if not line:
+    stated_encoding = _canonical_name(options.encoding) if options.encoding else _marked_encoding(start)
+    encoding = stated_encoding or "utf-8"
+    bad_line = _undecodable_line(file, encoding)
+    if bad_line is None:
         return encoding
-    if not stated and _is_western(file):
-        reading.warn("the text is not UTF-8 and was read as Windows-1252; --encoding overrides this", f"line {line}")
+    if not stated_encoding and _is_western(file):
+        options.warn(
+            "the text is not UTF-8 and was read as Windows-1252; --encoding overrides this", f"line {bad_line}"
+        )
         return "cp1252"
-    raise Unreadable(f"line {line}: not valid {encoding.upper()}; the file is truncated or binary, or needs --encoding")
+    raise Unreadable(
+        f"line {bad_line}: not valid {encoding.upper()}; the file is truncated or binary, or needs --encoding"
+    )
 
 
 def _marked_encoding(start: bytes) -> str | None:
     """Return the encoding that a byte order mark or a zero byte in the first character shows."""
-    for mark, encoding in _MARKS.items():
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
         if start.startswith(mark):
             return encoding
+    # In UTF-16, an ASCII character has a zero byte: "a" is 00 61 in big-endian order, and 61 00 in little-endian.
     if start[:1] == b"\0":
         return "utf-16-be"
     if start[1:2] == b"\0":
@@ -120,8 +128,8 @@ def _chunks(file: IO[bytes]) -> Iterator[bytes]:
     return iter(lambda: file.read(CHUNK_BYTES), b"")
 
 
-def _undecodable_line(file: IO[bytes], encoding: str) -> int:
-    """Return the number of the first line that is not in this encoding, or 0."""
+def _undecodable_line(file: IO[bytes], encoding: str) -> int | None:
+    """Return the number of the first line that is not in this encoding, or None if all lines are."""
     decoder = codecs.getincrementaldecoder(encoding)()
     line = 1
     try:
@@ -132,11 +140,12 @@ def _undecodable_line(file: IO[bytes], encoding: str) -> int:
         return line + error.object[: error.start].count(b"\n")
     except UnicodeError:  # UTF-16 without a byte order mark
         return line
-    return 0
+    return None
 
 
 def _is_western(file: IO[bytes]) -> bool:
+    """Return whether the file looks like text in Windows-1252."""
     for chunk in _chunks(file):
         if b"\0" in chunk or _NOT_WESTERN.search(chunk):
             return False
-    return not _undecodable_line(file, "cp1252")
+    return _undecodable_line(file, "cp1252") is None

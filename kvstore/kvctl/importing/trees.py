@@ -12,7 +12,9 @@ from typing import Any, Final
 
 from kvstore.kvctl.importing.records import Unreadable
 
+# A string, a bracket, or a literal such as 1.5 or true. Commas and colons are skipped.
 _JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]|[^][{}\s,:"]+')
+_NO_LINE: Final = 0  # the TOML parser does not report line numbers
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n]")
 # Numbers stay text, because int() rejects very long ones.
 _JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)
@@ -20,19 +22,21 @@ _JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 
 @dataclass(frozen=True, slots=True)
 class Mapping:
+    """An object's names and values. Unlike a dict, it can have the same name twice."""
+
     pairs: list[tuple[str, "Node"]]
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    line: int  # 0 if the parser does not report line numbers
+    line: int  # from 1, or _NO_LINE
     value: "str | bytes | list[Node] | Mapping | None"
-    is_literal: bool = False  # a JSON number or boolean
+    is_literal: bool = False  # a JSON number, boolean or null
 
 
 def parse_json(text: str, line: int = 1) -> list[Node]:
     """Return the JSON documents in `text`, whose first line has the number `line`. Raises json.JSONDecodeError."""
-    _validate_json(text)
+    _validate_json(text)  # so the loop below can rely on correct syntax
 
     nodes: list[Node] = []  # the children of the innermost open bracket, or else the documents
     open_brackets: list[tuple[int, list[Node]]] = []  # each with its line and its earlier siblings
@@ -64,6 +68,7 @@ def _validate_json(text: str) -> None:
 
 
 def _paired(nodes: list[Node]) -> Mapping:
+    """Build an object from its children, which alternate between names and values."""
     return Mapping([(str(name.value), node) for name, node in zip(nodes[::2], nodes[1::2], strict=True)])
 
 
@@ -81,6 +86,7 @@ def json_text(node: Node) -> str:
 
 def parse_toml(text: str) -> list[Node]:
     try:
+        # A float keeps its text, so that 1.10 does not become 1.1. `_from_toml` unwraps the tuple.
         return [_from_toml(tomllib.loads(text, parse_float=lambda number: (number.replace("_", ""),)))]
     except ValueError as error:
         last_line = f"at line {len(text.splitlines())}, the end of the file"
@@ -101,13 +107,13 @@ def no_break_space_hint(text: str) -> str:
 def _from_toml(value: Any) -> Node:
     match value:
         case dict():
-            return Node(0, Mapping([(name, _from_toml(child)) for name, child in value.items()]))
+            return Node(_NO_LINE, Mapping([(name, _from_toml(child)) for name, child in value.items()]))
         case list():
-            return Node(0, [_from_toml(child) for child in value])
+            return Node(_NO_LINE, [_from_toml(child) for child in value])
         case tuple():  # `parse_toml` wraps the text of a float in a tuple
-            return Node(0, value[0])
+            return Node(_NO_LINE, value[0])
         case bool():
-            return Node(0, str(value).lower())
+            return Node(_NO_LINE, str(value).lower())
         case date() | time():
-            return Node(0, value.isoformat().replace("+00:00", "Z"))
-    return Node(0, str(value))
+            return Node(_NO_LINE, value.isoformat().replace("+00:00", "Z"))
+    return Node(_NO_LINE, str(value))

@@ -1,4 +1,7 @@
-"""Parses YAML into the tree of trees.py, with its aliases and merge keys resolved."""
+"""Parses YAML into the tree of trees.py, with its aliases and merge keys resolved.
+
+An alias (`*defaults`) repeats an earlier value. A merge key (`<<: *defaults`) copies the pairs of another mapping.
+"""
 
 import base64
 from collections.abc import Iterator
@@ -38,24 +41,26 @@ def parse_yaml(text: str) -> list[Node]:
         cause = "the number in an escape sequence or a directive is too large"
         raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
 
+    # The second term allows for the file's own nodes, at one node for each character.
     expander = _Expander(EXPANSION_MAX + _NODE_BYTES * len(text))
-    return [expander.node(document) for document in documents]
+    return [expander.expand(document) for document in documents]
 
 
 class _Expander:
     """Resolves YAML aliases and merge keys. `budget` limits the size of the expanded tree, in bytes."""
 
     def __init__(self, budget: int) -> None:
-        self._budget = budget
-        self._ancestors: set[int] = set()
+        self._bytes_left = budget
+        self._ancestors: set[int] = set()  # the id() of each node that is being expanded, to detect cycles
 
-    def node(self, source: "yaml.Node") -> Node:
+    def expand(self, source: "yaml.Node") -> Node:
+        """Convert one of PyYAML's nodes with its descendants, and count their size against the limit."""
         import yaml
 
         line = source.start_mark.line + 1
         kind = source.tag.removeprefix(_YAML_TAG)
-        self._budget -= _NODE_BYTES + len(source.value)
-        if self._budget < 0:
+        self._bytes_left -= _NODE_BYTES + len(source.value)
+        if self._bytes_left < 0:
             raise Unreadable(f"line {line}: aliases expand the file by more than {EXPANSION_MAX >> 20} MiB")
         if kind not in _YAML_TYPES:
             raise Unreadable(f"line {line}: the tag {source.tag} is not supported; quote the value to store it as text")
@@ -65,11 +70,15 @@ class _Expander:
         if id(source) in self._ancestors:
             raise Unreadable(f"line {line}: an alias refers to the value that contains it")
         self._ancestors.add(id(source))
-        value = self._mapping(source) if isinstance(source, yaml.MappingNode) else list(map(self.node, source.value))
+        value = (
+            self._expand_mapping(source)
+            if isinstance(source, yaml.MappingNode)
+            else list(map(self.expand, source.value))
+        )
         self._ancestors.remove(id(source))
         return Node(line, value)
 
-    def _mapping(self, source: "yaml.MappingNode") -> Mapping:
+    def _expand_mapping(self, source: "yaml.MappingNode") -> Mapping:
         import yaml
 
         pairs: list[tuple[str, Node]] = []
@@ -79,11 +88,11 @@ class _Expander:
                 line = key.start_mark.line + 1
                 raise Unreadable(f"line {line}: a key is a list or a mapping; quote text that starts with {{ or [")
             if key.tag == _YAML_TAG + "merge":
-                for name, node in _inherited(self.node(value)):
-                    merged.setdefault(name, node)
+                for name, node in _inherited(self.expand(value)):
+                    merged.setdefault(name, node)  # the first mapping that has the name wins
             else:
-                self._budget -= len(key.value)
-                pairs.append((key.value, self.node(value)))
+                self._bytes_left -= len(key.value)
+                pairs.append((key.value, self.expand(value)))
 
         for name, _ in pairs:  # the mapping's own keys override the merged ones
             merged.pop(name, None)
@@ -91,6 +100,7 @@ class _Expander:
 
 
 def _inherited(node: Node) -> Iterator[tuple[str, Node]]:
+    """Yield the pairs that a merge key copies. Its value, `node`, is a mapping or a list of mappings."""
     parents = node.value if isinstance(node.value, list) else [node]
     for parent in parents:
         if not isinstance(parent.value, Mapping):

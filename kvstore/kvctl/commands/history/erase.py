@@ -1,4 +1,7 @@
-"""`kvctl history erase` and `erasures`: permanently remove past values, and report each member's progress."""
+"""`kvctl history erase` and `erasures`: permanently remove past values, and report each member's progress.
+
+Erasures are numbered from 1. Once an erasure is committed, each member rewrites its files in the background.
+"""
 
 import asyncio
 import os
@@ -25,8 +28,12 @@ if TYPE_CHECKING:
 POLL_SECONDS: Final = 0.25
 PROBLEM_SECONDS: Final = 3.0  # `erase` gives up when all unfinished members have reported a problem for this long
 # Scripts match the beginning of this line.
-_CLAIM: Final = "No file of any member holds the erased values, except for earlier backups and copies in tasks"
-_COPIES: Final = "A task's arguments, result, error or journal may hold a copy. `kvctl task delete --erase` removes it."
+_FINISHED_MESSAGE: Final = (
+    "No file of any member holds the erased values, except for earlier backups and copies in tasks"
+)
+_COPIES_NOTE: Final = (
+    "A task's arguments, result, error or journal may hold a copy. `kvctl task delete --erase` removes it."
+)
 
 Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this long for the members to finish.")]
 
@@ -69,6 +76,7 @@ async def history_erase(
         return
     if not yes:
         typer.confirm("Erase permanently?", abort=True, err=True)
+    # The plan's revision limits the erasure to what the user has seen.
     result = await session.client.erase_history(raw_key, prefix=prefix, revision=plan.erasure.revision)
     number = result.erasure.number
     status = await wait_for_erasure(session.client, number, wait_seconds)
@@ -92,46 +100,47 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     wait_seconds = seconds(wait, "--wait")
     status = await session.client.erasures()
     erasures = list(status.erasures)
+    # The erasures come in pages, newest first.
     while erasures and erasures[-1].number > 1:
         erasures += (await session.client.erasures(before=erasures[-1].number)).erasures
-    number = len(erasures)
-    if wait_seconds and status.pending(number):
-        status = await _wait(session.client, number, wait_seconds, wait_seconds)
+    newest_number = len(erasures)
+    if wait_seconds and status.pending(newest_number):
+        status = await _wait(session.client, newest_number, timeout=wait_seconds, problem_seconds=wait_seconds)
     if session.is_json:
         document = {"erasures": [_erasure_json(erasure) for erasure in reversed(erasures)]}
-        write_json(document | members_json(status, number))
+        write_json(document | members_json(status, newest_number))
     else:
         for erasure in reversed(erasures):
             write(_erasure_line(erasure))
     if erasures:
-        report(session, status, number)
+        report(session, status, newest_number)
     else:
         say("Nothing has been erased")
 
 
 def _erasure_line(erasure: "Erasure") -> str:
     user = quote(erasure.user.encode()) if erasure.user else "(authentication off)"
-    when = shown_ns(erasure.time_ns)
-    return f"{erasure.number}\t{when}\t{user}\t{_keys_text(erasure)}\tup to revision {erasure.revision}"
+    time_text = shown_ns(erasure.time_ns)
+    return f"{erasure.number}\t{time_text}\t{user}\t{_keys_text(erasure)}\tup to revision {erasure.revision}"
 
 
 def _plan_lines(plan: "EraseResult") -> list[str]:
-    at_least = "at least " if plan.more else ""
+    at_least = "at least " if plan.more else ""  # the member stopped counting early
     keys = _keys_text(plan.erasure)
     if plan.values or plan.more:
         lines = [f"To erase: {at_least}{counted(plan.values, 'past value')} of {keys}"]
     else:
         lines = [f"The history has no past values of {keys}. Erasing still removes any that linger in files."]
-    if plan.erasure.range_end:
-        lines += _listed(plan.first_keys, plan.keys, at_least)
+    if plan.erasure.range_end:  # the erasure covers more than one key
+        lines += _key_lines(plan.first_keys, plan.keys, at_least)
     if plan.kept:
         lines.append(f"NOT erased: the current value of {at_least}{counted(plan.kept, 'key')}")
-        lines += _listed(plan.first_kept, plan.kept, at_least)
+        lines += _key_lines(plan.first_kept, plan.kept, at_least)
         lines.append("To erase a current value, first delete or overwrite its key.")
     return [*lines, "Members that ship their log to a --backup-dir lose all earlier points in time there."]
 
 
-def _listed(keys: tuple[bytes, ...], count: int, at_least: str) -> list[str]:
+def _key_lines(keys: tuple[bytes, ...], count: int, at_least: str) -> list[str]:
     lines = [f"  {quote(key)}" for key in keys]
     if count > len(keys):
         lines.append(f"  and {at_least}{counted(count - len(keys), 'other key')}")
@@ -156,44 +165,50 @@ async def _wait(client: "Client", number: int, timeout: float, problem_seconds: 
 
     problem_seconds: the unfinished members count as stuck once all of them have reported a problem for this long.
     """
-    began = working_at = time.monotonic()
-    shown: set[str] = set()
+    began = last_progress_at = time.monotonic()
+    previous_lines: set[str] = set()
     while True:
         status = await client.erasures()
         now = time.monotonic()
         pending = status.pending(number)
         if any(not member.problem for member in pending):
-            working_at = now
+            last_progress_at = now
         is_late = now - began >= timeout
-        is_stuck = now - working_at >= problem_seconds
+        is_stuck = now - last_progress_at >= problem_seconds
         if not pending or is_late or is_stuck:
             return status
 
-        lines = [f"  {_state(member)}" for member in pending]
+        lines = [f"  {_progress_text(member)}" for member in pending]
         for line in lines:
-            if line not in shown:
+            if line not in previous_lines:
                 say(line)
-        shown = set(lines)
+        previous_lines = set(lines)
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _state(member: "ErasureProgress") -> str:
+def _progress_text(member: "ErasureProgress") -> str:
     return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
 
 
-def report(session: Session, status: "Erasures", number: int, claim: str = _CLAIM, copies: str = _COPIES) -> None:
-    """Print that all members have finished, and where `copies` may remain, or raise Failure."""
+def report(
+    session: Session,
+    status: "Erasures",
+    number: int,
+    finished_message: str = _FINISHED_MESSAGE,
+    copies_note: str = _COPIES_NOTE,
+) -> None:
+    """Print that all members have finished, and where copies may remain, or raise Failure."""
     if pending := status.pending(number):
         flush()
         raise Failure(
             f"{len(pending)} of {counted(len(status.members), 'member')} may still hold erased values "
-            f"({'; '.join(map(_state, pending))}). To check again, run `kvctl history erasures --wait 10m`"
+            f"({'; '.join(map(_progress_text, pending))}). To check again, run `kvctl history erasures --wait 10m`"
         )
     if session.write_out is WriteOut.SIMPLE:
         members = counted(len(status.members), "member")
-        write(f"{claim} ({members} confirmed)")
+        write(f"{finished_message} ({members} confirmed)")
     say("Backups include old timelines, the files in a member's --backup-dir, and the log in a --backup-url.")
-    say(copies)
+    say(copies_note)
 
 
 def _erasure_json(erasure: "Erasure") -> dict[str, Any]:

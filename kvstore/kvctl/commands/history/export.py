@@ -14,7 +14,17 @@ import typer
 
 from kvstore.client.types import Change
 from kvstore.kvctl.arguments import Prefix
-from kvstore.kvctl.changes import Key, Only, User, iso_time, kind, point, range_of, when
+from kvstore.kvctl.changes import (
+    Key,
+    Only,
+    User,
+    change_type,
+    from_arguments,
+    iso_time,
+    key_arguments,
+    point_option,
+    to_arguments,
+)
 from kvstore.kvctl.commands.export import replacing
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, say, write
@@ -23,8 +33,8 @@ from kvstore.kvctl.session import Session
 
 TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "request_id", "version", "lease")
 GROUP_ROWS: Final = 10_000  # rows per Parquet row group; a whole group is buffered in memory
-_FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # characters that can start a spreadsheet formula
-_NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")
+_FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # starts a formula: - = + @, also in full width
+_NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")  # such as -1.5, which is not a formula
 
 Writer = Iterator[Callable[[Change], object]]  # a context manager that yields a function to write one change
 
@@ -34,8 +44,8 @@ async def history_export(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The output file: *.jsonl, *.csv or *.parquet.")],
     key: Key = "",
     prefix: Prefix = False,
-    from_: Annotated[str, when("--from", "Start at this point")] = "",
-    to: Annotated[str, when("--to", "Stop at this point")] = "",
+    from_: Annotated[str, point_option("--from", "Start at this point")] = "",
+    to: Annotated[str, point_option("--to", "Stop at this point")] = "",
     by: User = "",
     only: Only = "",
 ) -> None:
@@ -53,27 +63,27 @@ async def history_export(
     writer = WRITERS.get(file.suffix)
     if writer is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
-    count = erased = with_ttls = 0
+    count = erased_count = ttl_count = 0
     changes = session.client.history(
-        **range_of("history export", key, prefix=prefix),
-        **point("from_", from_),
-        **point("to_", to),
+        **key_arguments("history export", key, prefix=prefix),
+        **from_arguments(from_),
+        **to_arguments(to),
         user=by,
-        only=kind(only),
+        only=change_type(only),
     )
     with replacing(str(file)) as out, writer(out) as add:
         async for change in changes:
             add(change)
             count += 1
             if change.event.kv.erased:
-                erased += 1
+                erased_count += 1
             if change.event.ttl or change.event.expired or change.ttl_changes:
-                with_ttls += 1
+                ttl_count += 1
 
-    if with_ttls and writer is not json_lines:
-        say(f"Changes whose TTL or expiry only a .jsonl file would show: {with_ttls}")
-    if erased:
-        say(f"Values that are empty because they were erased: {erased}")
+    if ttl_count and writer is not json_lines:
+        say(f"Changes whose TTL or expiry only a .jsonl file would show: {ttl_count}")
+    if erased_count:
+        say(f"Values that are empty because they were erased: {erased_count}")
     write(f"exported {count} changes to {file}")
 
 
@@ -93,7 +103,8 @@ def csv_rows(out: IO[bytes]) -> Writer:
         values = row(change)
         cells = [cell(value) for value in values]
         for value, written in zip(values, cells, strict=True):
-            if value not in (written, str(written).encode()):
+            is_unchanged = value in (written, str(written).encode())  # a value may be bytes
+            if not is_unchanged:
                 altered += 1
         rows.writerow(cells)
 
@@ -103,6 +114,7 @@ def csv_rows(out: IO[bytes]) -> Writer:
 
 
 def row(change: Change) -> tuple[Any, ...]:
+    """Return the values under TITLES."""
     kv = change.event.kv
     return (
         change.revision,
@@ -157,7 +169,7 @@ def parquet_rows(out: IO[bytes]) -> Writer:
 
     def add(change: Change) -> None:
         fields = dict(zip(TITLES, row(change), strict=True))
-        fields["time"] = change.time_ns // 1000 or None
+        fields["time"] = change.time_ns // 1000 or None  # microseconds; 0 means that the time is unknown
         rows.append(fields)
         if len(rows) >= GROUP_ROWS:
             write_group()

@@ -1,4 +1,7 @@
-"""The subcommands that query the history: `kvctl history`, `log`, `state`, `diff` and `follow`."""
+"""The subcommands that query the history: `kvctl history`, `log`, `state`, `diff` and `follow`.
+
+A point is a revision or a time. Data goes to stdout with `write`, and remarks go to stderr with `say`.
+"""
 
 import re
 from typing import TYPE_CHECKING, Annotated
@@ -11,23 +14,18 @@ from kvstore.kvctl.changes import (
     Key,
     Only,
     User,
-    kind,
-    listed_range,
-    point,
+    at_arguments,
+    change_type,
+    from_arguments,
+    point_option,
     print_change,
     print_changes,
+    readable_key_arguments,
     revision_text,
-    when,
+    to_arguments,
 )
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import (
-    flush,
-    present,
-    say,
-    text_of,
-    write,
-    write_json,
-)
+from kvstore.kvctl.formats import flush, present, say, text_of, write, write_json
 from kvstore.kvctl.printers import kv_fields, kv_json, kvs_table, value_text
 from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
@@ -57,7 +55,7 @@ async def history(
 
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
-    keys = listed_range("history", key, prefix=prefix)
+    keys = readable_key_arguments("history", key, prefix=prefix)
     changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
     await print_changes(session, changes)
 
@@ -66,8 +64,8 @@ async def history_log(
     session: Session,
     key: Key = "",
     prefix: Prefix = False,
-    from_: Annotated[str, when("--from", "Start at this point")] = "",
-    to: Annotated[str, when("--to", "Stop at this point")] = "",
+    from_: Annotated[str, point_option("--from", "Start at this point")] = "",
+    to: Annotated[str, point_option("--to", "Stop at this point")] = "",
     backwards: Annotated[bool, typer.Option("--reverse", help="Print the newest change first.")] = False,
     by: User = "",
     only: Only = "",
@@ -86,13 +84,13 @@ async def history_log(
     """
     position = _parse_position(after) if after else None
     changes = session.client.history(
-        **listed_range("history log", key, prefix=prefix),
-        **point("from_", from_),
-        **point("to_", to),
+        **readable_key_arguments("history log", key, prefix=prefix),
+        **from_arguments(from_),
+        **to_arguments(to),
         limit=limit,
         backwards=backwards,
         user=by,
-        only=kind(only),
+        only=change_type(only),
         after=position,
     )
     last, count = await print_changes(session, changes)
@@ -101,7 +99,7 @@ async def history_log(
 
 
 def _parse_position(text: str) -> tuple[int, int]:
-    """Return the revision, and the index of the change within it."""
+    """Parse "1234.5" into the revision and the index of the change within it. "1234" means "1234.0"."""
     match = re.fullmatch(r"(\d{1,18})(?:\.(\d{1,9}))?", text)
     if match is None:
         raise usage(f"--after must be a position such as 1234.0, not {text!r}")
@@ -113,7 +111,7 @@ async def history_state(
     session: Session,
     key: Key = "",
     prefix: Prefix = False,
-    at: Annotated[str, when("--at", "Print the keys as of this point")] = "",
+    at: Annotated[str, point_option("--at", "Print the keys as of this point")] = "",
     keys_only: Annotated[bool, typer.Option("--keys-only", help="Print only the keys.")] = False,
     limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
 ) -> None:
@@ -127,7 +125,10 @@ async def history_state(
     """
     rows: list[KeyValue] = []
     past = await session.client.state_at(
-        **listed_range("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
+        **readable_key_arguments("history state", key, prefix=prefix),
+        **at_arguments(at),
+        keys_only=keys_only,
+        limit=limit,
     )
     if not session.is_json:
         say(f"As of {revision_text(past.revision, past.time_ns)}")
@@ -151,10 +152,10 @@ async def history_state(
 
 async def history_diff(
     session: SimpleOrJson,
-    from_: Annotated[str, when("--from", "The first point")],
+    from_: Annotated[str, point_option("--from", "The first point")],
     key: Key = "",
     prefix: Prefix = False,
-    to: Annotated[str, when("--to", "The second point (default: now)")] = "",
+    to: Annotated[str, point_option("--to", "The second point (default: now)")] = "",
     limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
 ) -> None:
     """Print the keys whose values differ between two points, even before the last compaction.
@@ -168,9 +169,9 @@ async def history_diff(
     kvctl history diff --from 3 --to 9
     """
     diff = await session.client.diff(
-        **listed_range("history diff", key, prefix=prefix),
-        **point("from_", from_, is_state=True),
-        **point("to_", to),
+        **readable_key_arguments("history diff", key, prefix=prefix),
+        **from_arguments(from_, is_state=True),
+        **to_arguments(to),
         limit=limit,
     )
     if session.write_out is WriteOut.SIMPLE:
@@ -197,7 +198,7 @@ async def history_follow(
     session: NoTable,
     key: Key = "",
     prefix: Prefix = False,
-    from_: Annotated[str, when("--from", "First print the changes since this point")] = "",
+    from_: Annotated[str, point_option("--from", "First print the changes since this point")] = "",
     by: User = "",
     only: Only = "",
 ) -> None:
@@ -211,12 +212,14 @@ async def history_follow(
 
     kvctl history follow config/ --prefix --from "10m ago" -w json
     """
-    range_ = listed_range("history follow", key, prefix=prefix)
-    begin = point("from_", from_)
-    if not begin:
-        current = await session.client.state_at(**range_, keys_only=True, limit=1)
-        begin = {"from_revision": current.revision + 1}
-    async for item in session.client.follow(**range_, **begin, user=by, only=kind(only)):
+    keys = readable_key_arguments("history follow", key, prefix=prefix)
+    start = from_arguments(from_)
+    if not start:
+        # Without --from, start after the current revision. This read only serves to learn that revision.
+        current = await session.client.state_at(**keys, keys_only=True, limit=1)
+        start = {"from_revision": current.revision + 1}
+    # An item is a change, or the notice that all past changes have been delivered.
+    async for item in session.client.follow(**keys, **start, user=by, only=change_type(only)):
         if isinstance(item, Change):
             print_change(session, item)
         elif session.is_json:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.kvctl.changes import point, revision_text, when
+from kvstore.kvctl.changes import at_arguments, point_option, revision_text
 from kvstore.kvctl.commands.history.replica import Digest, Replica, new_replica, row_of
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
@@ -19,13 +19,14 @@ if TYPE_CHECKING:
     from kvstore.client import PastKeys
 
 
-_REVISIONS: Final = 20_000  # revisions per digest request
+_STEP_REVISIONS: Final = 20_000  # revisions per digest request
+_EMPTY_DIGEST: Final = hashlib.sha256().digest()  # the digest of revisions without any change
 
 
 async def history_replay(
     session: SimpleOrJson,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The SQLite file to create.", show_default=False)],
-    at: Annotated[str, when("--at", "Stop at this point (default: now)")] = "",
+    at: Annotated[str, point_option("--at", "Stop at this point (default: now)")] = "",
 ) -> None:
     """Rebuild all keys from their changes alone, into the table `keys` of a new SQLite file.
 
@@ -37,7 +38,8 @@ async def history_replay(
 
     sqlite3 friday.sqlite "SELECT count(*) FROM keys WHERE CAST(key AS TEXT) LIKE 'config/%'"
     """
-    past = await session.client.state_at(**point("", at), keys_only=True, limit=1)
+    # This read only serves to resolve --at to a revision.
+    past = await session.client.state_at(**at_arguments(at), keys_only=True, limit=1)
     with new_replica(file) as replica:
         await replica.rebuild(session.client, past.revision)
         await replica.add_ttls(session.client, past.revision)
@@ -53,7 +55,7 @@ async def history_replay(
 
 async def history_verify(
     session: SimpleOrJson,
-    at: Annotated[str, when("--at", "Compare the keys as of this point (default: now)")] = "",
+    at: Annotated[str, point_option("--at", "Compare the keys as of this point (default: now)")] = "",
     cluster: Cluster = False,
 ) -> None:
     """Rebuild all keys from their changes, and verify that the result matches the store.
@@ -67,54 +69,65 @@ async def history_verify(
 
     kvctl history verify --cluster
     """
-    past = await session.client.state_at(**point("", at))
-    live = Digest()
+    past = await session.client.state_at(**at_arguments(at))
+    store_digest = Digest()
     async for kv in past:
-        live.add(row_of(kv))
+        store_digest.add(row_of(kv))
     with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
         await replica.rebuild(session.client, past.revision)
-        if str(replica.digest()) != str(live):
+        if str(replica.digest()) != str(store_digest):
             key = await _first_difference(await session.client.state_at(revision=past.revision), replica)
             raise Failure(f"replaying the changes does not reproduce revision {past.revision}: {quote(key)} differs")
-    document = {"revision": past.revision, "changes": replica.changes, "keys": live.count, "sha256": str(live)}
-    then = revision_text(past.revision, past.time_ns)
-    lines = [f"{replica.changes} changes make the same {live.count} keys as the store has, at {then}"]
+    document = {
+        "revision": past.revision,
+        "changes": replica.changes,
+        "keys": store_digest.count,
+        "sha256": str(store_digest),
+    }
+    point_text = revision_text(past.revision, past.time_ns)
+    lines = [f"{replica.changes} changes make the same {store_digest.count} keys as the store has, at {point_text}"]
     if cluster:
-        members = await _compare_members(session, past.revision)
-        document["members"] = members
-        lines.append(f"all {members} members have the same changes")
-    session.show(document, *lines, f"sha256 {live}")
+        member_count = await _compare_members(session, past.revision)
+        document["members"] = member_count
+        lines.append(f"all {member_count} members have the same changes")
+    session.show(document, *lines, f"sha256 {store_digest}")
 
 
 async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
+    """Return the first key in which the store and the replica differ. Both list their keys in order."""
     rows = replica.rows()
     async for kv in past:
         row = next(rows, None)
         if row != row_of(kv):
+            # If the two keys differ, the smaller one is missing from the other side.
             return min(kv.key, row.key) if row else kv.key
-    return next(rows).key
+    return next(rows).key  # the replica has more keys than the store
 
 
 async def _compare_members(session: Session, last: int) -> int:
-    """Return the number of members. Raises Failure if a member does not respond or its changes differ."""
+    """Compare the digests of the members' changes up to revision `last`, and return the number of members.
+
+    Each step covers a range of revisions. A restore may have left a gap of any number of revisions without changes, so
+    the step doubles within a gap. Raises Failure if a member does not respond or its changes differ.
+    """
     urls = await targets(session, cluster=True)
     retention = await session.client.history_retention()
     first = retention.first_revision
-    step = _REVISIONS
+    step = _STEP_REVISIONS
     while first <= last:
-        end = min(first + step - 1, last)
-        if step > _REVISIONS:  # a long step must not reach far into the changes that follow a gap
+        step_end = min(first + step - 1, last)
+        if step > _STEP_REVISIONS:  # a long step must not reach far into the changes that follow a gap
             with warnings.catch_warnings(action="ignore", category=UserWarning):  # `first` may be a skipped revision
-                async for change in session.client.history(from_revision=max(first, retention.whole_revision), limit=1):
-                    end = min(end, change.revision + _REVISIONS)
-        digests = await _digests(session, urls, first, end)
+                retained_from = max(first, retention.whole_revision)  # earlier changes of some keys are pruned
+                async for next_change in session.client.history(from_revision=retained_from, limit=1):
+                    step_end = min(step_end, next_change.revision + _STEP_REVISIONS)
+        digests = await _digests(session, urls, first, step_end)
         if _differ(digests):
-            end = await _bisect(session, urls, first, end, digests)
+            step_end = await _bisect(session, urls, first, step_end, digests)
 
-        # A restore may have skipped any number of revisions, so the step grows while there are no changes.
-        is_gap = set(digests) == {hashlib.sha256().digest()}
-        step = 2 * step if is_gap else _REVISIONS
-        first = end + 1
+        is_gap = set(digests) == {_EMPTY_DIGEST}
+        step = 2 * step if is_gap else _STEP_REVISIONS
+        first = step_end + 1
     return len(urls)
 
 
@@ -143,6 +156,7 @@ async def _bisect(session: Session, urls: tuple[str, ...], first: int, last: int
 
 
 async def _digests(session: Session, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:
+    """Fetch each member's digest of the changes from revision `first` to `last`. Raises Failure."""
     responses = await query_each(session, urls, lambda client, url: client.history_digest(url, first, last))
     await raise_failures(session, "history", responses)
     return [response for _, response in responses if isinstance(response, bytes)]

@@ -17,16 +17,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple, final
 from kvstore.client.errors import Unimplemented
 from kvstore.client.types import Change, KeyValue
 from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.kvctl.changes import EMPTY_STORE_REVISION
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import quote
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-_KEYS: Final = """CREATE TABLE keys (
+_CREATE_KEYS_TABLE: Final = """CREATE TABLE keys (
     key BLOB PRIMARY KEY, value BLOB, create_revision INTEGER, mod_revision INTEGER, version INTEGER, lease INTEGER
 ) WITHOUT ROWID"""
-_BATCH: Final = 1000  # changes per SQLite transaction
+_BATCH_CHANGES: Final = 1000  # changes per SQLite transaction
 
 
 class Row(NamedTuple):
@@ -67,7 +68,7 @@ def new_replica(path: Path) -> Iterator["Replica"]:
         with closing(sqlite3.connect(path, isolation_level=None)) as database:
             # An incomplete file is removed, so crash safety is not needed.
             database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-            database.execute(_KEYS)
+            database.execute(_CREATE_KEYS_TABLE)
             yield Replica(database)
     except BaseException:
         path.unlink()
@@ -78,38 +79,40 @@ def new_replica(path: Path) -> Iterator["Replica"]:
 class Replica:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self.changes = 0
-        self.has_erased = False
+        self.changes = 0  # the number of changes replayed
+        self.has_erased = False  # whether a value was empty because it had been erased
 
     async def rebuild(self, client: "Client", revision: int) -> None:
         """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
         try:
             retention = await client.history_retention()
-            first = whole = min(retention.whole_revision, revision)
+            keys_start = topics_start = min(retention.whole_revision, revision)
         except Unimplemented:  # an older member, which never prunes history
-            first = whole = 1
-        if first == 1:
+            keys_start = topics_start = EMPTY_STORE_REVISION
+        if keys_start == EMPTY_STORE_REVISION:  # nothing has been pruned
             await self.replay(client.history(to_revision=revision))
             return
-        # Topic limits can prune a topic's history further than that of other keys. So replay topics from `whole`, the
-        # first revision that is complete for all keys. Replay other keys from the oldest retained change.
+        # Topic limits can prune a topic's history further than that of other keys. So topics start at the first
+        # revision that is retained for all keys, and the other keys start at the oldest retained change.
         async for oldest in client.history(limit=1):
-            first = min(max(oldest.revision, retention.first_revision), whole)
+            keys_start = min(max(oldest.revision, retention.first_revision), topics_start)
 
         def start_of(key: bytes) -> int:
-            return whole if key.startswith(TOPIC_KEYS) else first
+            return topics_start if key.startswith(TOPIC_KEYS) else keys_start
 
         self._database.execute("BEGIN")
-        for start in sorted({first, whole}):
-            with warnings.catch_warnings(action="ignore", category=UserWarning):  # topics are read at `whole`
-                kvs = await client.state_at(b"" if start == first else TOPIC_KEYS, prefix=True, revision=start)
+        # Copy each key as it was at its start revision. The changes after that revision are replayed below.
+        for start in sorted({keys_start, topics_start}):
+            key_prefix = b"" if start == keys_start else TOPIC_KEYS  # the empty prefix selects all keys
+            with warnings.catch_warnings(action="ignore", category=UserWarning):  # pruned topics are read later
+                kvs = await client.state_at(key_prefix, prefix=True, revision=start)
             async for kv in kvs:
                 if start_of(kv.key) == start:
                     self.has_erased |= kv.erased
                     self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
         self._database.execute("COMMIT")
-        if first < revision:
-            changes = client.history(from_revision=first + 1, to_revision=revision)
+        if keys_start < revision:
+            changes = client.history(from_revision=keys_start + 1, to_revision=revision)
             with warnings.catch_warnings(action="ignore", category=UserWarning):  # pruned messages are not needed
                 await self.replay(change async for change in changes if change.revision > start_of(change.event.kv.key))
 
@@ -118,7 +121,7 @@ class Replica:
         batch: list[Change] = []
         async for change in changes:
             batch.append(change)
-            if len(batch) == _BATCH:
+            if len(batch) == _BATCH_CHANGES:
                 self._write(batch)
                 batch = []
         self._write(batch)
@@ -128,9 +131,10 @@ class Replica:
         return None if columns is None else Row(*columns)
 
     def _write(self, batch: list[Change]) -> None:
+        """Check that each change follows from the key's previous one, and write the batch in one transaction."""
         self.changes += len(batch)
         self.has_erased |= any(change.event.kv.erased for change in batch)
-        rows: dict[bytes, Row | None] = {}
+        rows: dict[bytes, Row | None] = {}  # each key's newest row; None if the key does not exist
         for change in batch:
             kv = change.event.kv
             if kv.key not in rows:
@@ -156,7 +160,8 @@ class Replica:
         NULL means that the history does not know whether the key had a TTL.
         """
         self._database.executescript("CREATE TABLE ttls (key BLOB PRIMARY KEY, seconds REAL) WITHOUT ROWID; BEGIN")
-        async for difference in await client.diff(from_revision=1, to_revision=revision):
+        # A diff against the empty store lists every key with its TTL, which is 0 for no TTL and None if unknown.
+        async for difference in await client.diff(from_revision=EMPTY_STORE_REVISION, to_revision=revision):
             if difference.after_ttl != 0:
                 self._database.execute("INSERT INTO ttls VALUES (?, ?)", (difference.key, difference.after_ttl))
         self._database.execute("COMMIT")

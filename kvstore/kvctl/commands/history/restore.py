@@ -1,4 +1,8 @@
-"""`kvctl history restore`: bring the keys under a prefix back to an earlier state."""
+"""`kvctl history restore`: bring the keys under a prefix back to an earlier state.
+
+A planned change is a `Difference` whose `before` is the key as it is now, and whose `after` is the key to restore.
+`after` is None if the key is to be deleted. `after_ttl` is 0 for no TTL, and None if the history does not know the TTL.
+"""
 
 import os
 import sys
@@ -10,19 +14,10 @@ import typer
 from kvstore.client import errors
 from kvstore.common.reserved import STREAM_KEYS, is_internal
 from kvstore.kvctl.arguments import Yes
-from kvstore.kvctl.changes import (
-    point,
-    revision_text,
-    when,
-)
+from kvstore.kvctl.changes import at_arguments, point_option, revision_text
 from kvstore.kvctl.commands.history.query import print_difference
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import (
-    counted,
-    quote,
-    say,
-    text_of,
-)
+from kvstore.kvctl.formats import counted, quote, say, text_of
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
@@ -35,7 +30,7 @@ KEYS_MAX: Final = 10_000  # maximum keys per `history restore`; higher than any 
 async def history_restore(
     session: SimpleOrJson,
     prefix: Annotated[str, typer.Argument(help="Restore the keys with this prefix.", show_default=False)],
-    at: Annotated[str, when("--at", "Restore the keys to this point")],
+    at: Annotated[str, point_option("--at", "Restore the keys to this point")],
     yes: Yes = False,
 ) -> None:
     """Restore the keys under a prefix to an earlier state, in one transaction.
@@ -56,28 +51,30 @@ async def history_restore(
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw_prefix = os.fsencode(prefix)
     client = session.client
-    past = point("", at, is_state=True)  # parse it only once, since the meaning of "2h ago" changes
+    past = at_arguments(at)  # parse it only once, since the meaning of "2h ago" changes
+    # `past` is {"revision": ...} or {"time": ...}. One diff starts at that point, and another ends there.
     from_past = {f"from_{unit}": value for unit, value in past.items()}
     to_past = {f"to_{unit}": value for unit, value in past.items()}
 
-    diff, changes, skipped = await _differences(client, raw_prefix, from_past)
+    diff, changes, skipped = await _plan_changes(client, raw_prefix, from_past)
     _print_plan(session, changes, skipped)
     await _report_other_ttls(client, raw_prefix, to_past, diff.to_revision)
-    then = revision_text(diff.from_revision, diff.from_time_ns)
+    point_text = revision_text(diff.from_revision, diff.from_time_ns)
     if not changes:
         keys = "other keys" if skipped else "keys"
-        say(f"Nothing to restore: the {keys} have the values that they had at {then}")
+        say(f"Nothing to restore: the {keys} have the values that they had at {point_text}")
         return
 
+    # Fail before the prompt if the transaction is too large or not permitted.
     await _write(client, raw_prefix, diff.to_revision, changes, dry_run=True)
     if not yes:
-        typer.confirm(f"Restore {_keys(changes)} to {then}?", abort=True, err=True)
+        typer.confirm(f"Restore {_key_count(changes)} to {point_text}?", abort=True, err=True)
     revision = await _write(client, raw_prefix, diff.to_revision, changes)
-    say(f"Changed {_keys(changes)} in revision {revision}; `--at {revision - 1}` undoes this")
+    say(f"Changed {_key_count(changes)} in revision {revision}; `--at {revision - 1}` undoes this")
     # The transaction's comparison cannot detect a key that was deleted since the first diff, so diff again.
-    _, missed, _ = await _differences(client, raw_prefix, {"from_revision": diff.from_revision})
+    _, missed, _ = await _plan_changes(client, raw_prefix, {"from_revision": diff.from_revision})
     if missed:
-        raise Failure(f"{_keys(missed)} more changed in the meantime: run the command again to restore them too")
+        raise Failure(f"{_key_count(missed)} more changed in the meantime: run the command again to restore them too")
 
 
 def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[str]) -> None:
@@ -88,12 +85,12 @@ def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[
         if change.after_ttl:
             say(f"  with a TTL of {change.after_ttl:.13g}s, which starts again")
 
-    unknown = [change for change in changes if change.after and change.after_ttl is None]
-    if unknown:
-        say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
+    with_unknown_ttl = [change for change in changes if change.after and change.after_ttl is None]
+    if with_unknown_ttl:
+        say(f"Keys that get no TTL, because the history does not know whether they had one: {len(with_unknown_ttl)}")
 
 
-async def _differences(
+async def _plan_changes(
     client: "Client", prefix: bytes, from_: dict[str, Any]
 ) -> "tuple[Differences, list[Difference], Counter[str]]":
     """Return the diff since `from_`, the changes that undo it, and the number of keys skipped for each reason."""
@@ -111,7 +108,13 @@ async def _differences(
         elif len(changes) == KEYS_MAX:
             raise _too_large(f"more than {KEYS_MAX} keys")
         else:
-            changes.append(Difference(difference.after, difference.before, difference.after_ttl, difference.before_ttl))
+            reverse = Difference(
+                before=difference.after,
+                after=difference.before,
+                before_ttl=difference.after_ttl,
+                after_ttl=difference.before_ttl,
+            )
+            changes.append(reverse)
     for difference in changes:
         if difference.after is not None and difference.after.erased:
             raise Failure(
@@ -127,8 +130,8 @@ async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, An
     new_ttls = await _read_ttls(client, prefix, {"to_revision": revision})
     lines = []
     for (key, value_hash), old_ttl in old_ttls.items():
-        new_ttl = new_ttls.get((key, value_hash), old_ttl)
-        if new_ttl != old_ttl:
+        new_ttl = new_ttls.get((key, value_hash))
+        if new_ttl is not None and new_ttl != old_ttl:
             lines.append(f"  {text_of(key)}: {_ttl_text(old_ttl)} then, {_ttl_text(new_ttl)} now")
 
     if lines:
@@ -164,7 +167,8 @@ async def _write(
     """
     from kvstore.client import txn
 
-    unchanged = txn.mod_revision(prefix, prefix=True).less(0 if dry_run else revision + 1)
+    revision_limit = 0 if dry_run else revision + 1  # no revision is less than 0
+    unchanged = txn.mod_revision(prefix, prefix=True).less(revision_limit)
     operations: list[txn.AnyRequest] = []
     for change in changes:
         if change.after:
@@ -177,13 +181,13 @@ async def _write(
     except errors.RequestTooLarge:
         raise _too_large("values of this size") from None
     except errors.TooManyOperations:
-        raise _too_large(_keys(changes)) from None
+        raise _too_large(_key_count(changes)) from None
     if not result.succeeded and not dry_run:
         raise Failure("nothing was restored: a key has changed since the differences were read; run it again")
     return result.header.revision
 
 
-def _keys(changes: "list[Difference]") -> str:
+def _key_count(changes: "list[Difference]") -> str:
     return counted(len(changes), "key")
 
 

@@ -9,18 +9,9 @@ import typer
 
 from kvstore.common.durations import parse_duration
 from kvstore.common.sizes import parse_bytes
-from kvstore.kvctl.changes import (
-    revision_text,
-)
+from kvstore.kvctl.changes import revision_text
 from kvstore.kvctl.failures import as_usage, usage
-from kvstore.kvctl.formats import (
-    base64_text,
-    counted,
-    quote,
-    say,
-    write,
-    write_json,
-)
+from kvstore.kvctl.formats import base64_text, counted, quote, say, write, write_json
 from kvstore.kvctl.formats import size as shown_size
 from kvstore.kvctl.session import Session, SimpleOrJson
 
@@ -75,7 +66,7 @@ async def history_retention(
 
     if unread_size:
         await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
-    if has_limits or none:
+    if has_limits or none:  # --none sets a policy without limits
         retention = await session.client.set_history_retention(max_bytes, max_age, prefixes=prefixes or None)
         if not none:
             say("Only compacted revisions are pruned; see `kvctl compact` and --auto-compaction-retention.")
@@ -115,6 +106,7 @@ def _write_retention(session: Session, retention: "HistoryRetention") -> None:
         write(f"  keys that begin with {quote(key)}: {_age_text(age)}")
     first = revision_text(retention.first_revision, retention.first_time_ns)
     write(f"history takes {shown_size(retention.bytes)}, and begins at {first}")
+    # `whole_revision` is the oldest revision that is retained for all keys.
     if retention.whole_revision > retention.first_revision:
         write(f"  the history of some keys begins later, at revision {retention.whole_revision} at most")
     write(f"this member's store takes {shown_size(retention.disk_bytes)} on disk")
@@ -124,13 +116,13 @@ def _write_retention(session: Session, retention: "HistoryRetention") -> None:
         write(f"its disk will be full in about {_age_text(retention.disk_full)}; set a retention policy: --size 10GB")
 
 
-def parse_size(text: str, what: str = "--size") -> int:
+def parse_size(text: str, option_name: str = "--size") -> int:
     """Parse a size such as 10GB or 500MiB into bytes. Raises Failure."""
-    with as_usage(f"{what} "):
+    with as_usage(f"{option_name} "):
         return parse_bytes(text)
 
 
-def parse_age(text: str, what: str = "--age") -> timedelta:
+def parse_age(text: str, option_name: str = "--age") -> timedelta:
     """Parse an age. Raises Failure.
 
     Only whole hours are accepted. A user may write 6m for six months, and reading that as six minutes would prune the
@@ -138,9 +130,10 @@ def parse_age(text: str, what: str = "--age") -> timedelta:
     """
     with suppress(ValueError, OverflowError):
         age = timedelta(seconds=parse_duration("".join(text.lower().split())))
-        if not age % timedelta(hours=1):
+        is_whole_hours = age % timedelta(hours=1) == timedelta(0)
+        if is_whole_hours:
             return age
-    raise usage(f"{what} must be a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
+    raise usage(f"{option_name} must be a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
 
 
 def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
@@ -163,7 +156,7 @@ def _policy_text(retention: "HistoryRetention") -> str:
     if bounds:
         text = " and ".join(bounds)
     elif retention.prefixes:
-        text = "none, except for"
+        text = "none, except for"  # the prefixes follow on the next lines
     else:
         text = "none, everything is kept"
     return f"{text} (the default)" if retention.is_default else text

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import DeletionFilters
 
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
-_TIMES: Final = '"2026-12-18 18:00", "yesterday 18:00 UTC" or "2h ago"'
+_TIME_EXAMPLES: Final = '"2026-12-18 18:00", "yesterday 18:00 UTC" or "2h ago"'
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
 OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
@@ -35,7 +35,7 @@ Name = Annotated[list[str] | None, typer.Option(metavar="FUNCTION", help="Only t
 Parent = Annotated[list[str] | None, typer.Option(metavar="ID", help="Only the children of this workflow run.")]
 Workflows = Annotated[bool, typer.Option("--workflows", help="Only workflow runs.")]
 Since = Annotated[
-    list[str] | None, typer.Option(metavar="TIME", help=f"Only tasks submitted since a time such as {_TIMES}.")
+    list[str] | None, typer.Option(metavar="TIME", help=f"Only tasks submitted since a time such as {_TIME_EXAMPLES}.")
 ]
 Until = Annotated[list[str] | None, typer.Option(metavar="TIME", help="Only tasks submitted before this time.")]
 FinishedBefore = Annotated[
@@ -59,11 +59,16 @@ def parse_filters(subcommand: str, workflows: bool, **options: list[str] | None)
             raise usage(f"{option} can be given only once")
         if name == "state" and api_state(text) is None:
             raise usage(f"{option} must be one of {', '.join(WORDS)}, not {text!r}")
-        filters[name] = _time(option, text) if name in ("since", "until", "finished_before") else text
+        filters[name] = _parse_time(option, text) if name in ("since", "until", "finished_before") else text
     return cast("DeletionFilters", filters)
 
 
-def _time(option: str, text: str) -> datetime:
+def _parse_time(option: str, text: str) -> datetime:
+    """Parse a time. Raises Failure.
+
+    `parse_point` also accepts revisions, and its syntax errors suggest them. Tasks cannot be selected by revision, so
+    both cases get an error message that mentions only times.
+    """
     try:
         moment = times.parse_point(text, datetime.now().astimezone())
     except ValueError as error:
@@ -72,11 +77,15 @@ def _time(option: str, text: str) -> datetime:
     else:
         if isinstance(moment, datetime):
             return moment
-    raise usage(f"{option} must be a time such as {_TIMES}, not {text!r}")
+    raise usage(f"{option} must be a time such as {_TIME_EXAMPLES}, not {text!r}")
 
 
-async def dead_letter_check(client: "Client") -> str:
-    """Return the `if_state` that limits `dismiss` to dead letters, or "" if it would raise the feature level."""
+async def dead_letter_condition(client: "Client") -> str:
+    """Return the `if_state` with which `dismiss` deletes a task only if it is still a dead letter.
+
+    Returns "", which is no condition, if the cluster's feature level is too low. A request with a condition would raise
+    that level, after which the members could not be rolled back.
+    """
     with suppress(Unimplemented):
         if await client.feature_level() >= levels.TASK_INDEX:
             return "failed"

@@ -1,4 +1,10 @@
-"""The subcommands that change a task: `kvctl task signal`, `cancel`, `retry` and `dismiss`."""
+"""The subcommands that change a task: `kvctl task signal`, `cancel`, `retry` and `dismiss`.
+
+Several queues may have a task with the same ID. An ID that the user typed is sent with `exact=False`, so that the
+cluster refuses it if it is ambiguous. An ID that the cluster has listed is sent with `exact=True`.
+
+A workflow run "has compensated" if it has undone its earlier steps. A retry resumes it without repeating those steps.
+"""
 
 import asyncio
 import sys
@@ -13,12 +19,12 @@ import typer
 from kvstore.client.errors import ClientError, NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.task_states import state_word
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
-from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_check
+from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_condition
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
-RETRY_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
+BULK_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
 IDS_SHOWN: Final = 10
 
 Force = Annotated[bool, typer.Option("--force", help="Do not let a workflow run compensate or cancel its children.")]
@@ -54,7 +60,7 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) 
     """
     state = await session.client.tasks.cancel(id_, force=force, exact=False)
     if state == "running":
-        line = f"running; {await _awaited(session, id_)}"
+        line = f"running; {await _pending_cancellation_text(session, id_)}"
     elif session.is_for_people:
         line = state_word(state)
     else:
@@ -62,24 +68,24 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) 
     session.show({"id": id_, "state": state}, line)
 
 
-async def _awaited(session: Session, id_: str) -> str:
-    """Say what a stored cancellation waits for. A workflow run may have no worker."""
+async def _pending_cancellation_text(session: Session, id_: str) -> str:
+    """Fetch a task whose cancellation has not taken effect yet, and describe what the cancellation waits for."""
     with suppress(ClientError):
         task = await session.client.tasks.get(id_, exact=False)
-        if task.state in ("waiting", "delayed"):
+        if task.state in ("waiting", "delayed"):  # a workflow run that no worker is running now
             return (
                 f"it is cancelled once a worker of the queue {escaped(task.queue)} has resumed it; "
                 "--force cancels it now, without its compensation"
             )
         return "its worker has been told"
-    return "the cancellation is stored"
+    return "the cancellation is stored"  # the task could not be read
 
 
 async def task_retry(
     session: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
-    every: Annotated[bool, typer.Option("--all", help="Retry all dead letters in the queue.")] = False,
+    select_all: Annotated[bool, typer.Option("--all", help="Retry all dead letters in the queue.")] = False,
     from_step: Annotated[
         str,
         typer.Option(metavar="NAME|NUMBER", help="Run a finished workflow run again from this step or journal entry."),
@@ -101,25 +107,30 @@ async def task_retry(
 
     kvctl task retry --queue images --all
     """
-    _check_selection("retry", id_, queue, every)
-    if every:
+    _check_selection("retry", id_, queue, select_all)
+    if select_all:
         dead_letters = await _dead_letters(session, queue)
         if from_step:
             raise usage("task retry: --from-step needs the ID of one run")
-        compensated = [task_id for task_id, has_compensated in dead_letters.items() if has_compensated]
-        confirmed = yes or _confirm_resume(compensated)
+        compensated_ids = [task_id for task_id, has_compensated in dead_letters.items() if has_compensated]
+        confirmed = yes
+        if compensated_ids and not yes:
+            _confirm_resume(compensated_ids)
+            confirmed = True
         retry = partial(session.client.tasks.retry, exact=True, confirmed=confirmed)
         count = await _apply_to_all(retry, list(dead_letters))
     else:
         confirmed = yes
         if not yes and await _has_compensated(session, id_):
-            confirmed = _confirm_resume([id_])
+            _confirm_resume([id_])
+            confirmed = True
         await session.client.tasks.retry(id_, exact=False, from_step=_parse_step(from_step), confirmed=confirmed)
         count = 1
     session.show({"retried": count}, str(count))
 
 
 def _parse_step(text: str) -> int | str | None:
+    """Parse --from-step into a journal entry's number or a step's name. Return None if the option was omitted."""
     if text.isdecimal():
         return int(text)
     return text or None
@@ -133,25 +144,21 @@ async def _has_compensated(session: Session, id_: str) -> bool:
     return task.has_compensated
 
 
-def _confirm_resume(ids: list[str]) -> bool:
-    """Ask before these compensated runs are resumed. Return False if there are none, and raise Failure on a no."""
-    if not ids:
-        return False
-
+def _confirm_resume(ids: list[str]) -> None:
+    """Warn that these runs have compensated. On a terminal, also prompt, and raise Failure if the user declines."""
     names = ", ".join(map(escaped, ids[:IDS_SHOWN]))
     if len(ids) > IDS_SHOWN:
         names += f" and {len(ids) - IDS_SHOWN} more"
     print(f"warning: resuming does not undo the compensation that has run in {names}", file=sys.stderr)
     if sys.stdin.isatty() and not typer.confirm("Resume anyway?", err=True):
         raise Failure("nothing was retried")
-    return True
 
 
 async def task_dismiss(
     session: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
-    every: Annotated[bool, typer.Option("--all", help="Dismiss all dead letters in the queue.")] = False,
+    select_all: Annotated[bool, typer.Option("--all", help="Dismiss all dead letters in the queue.")] = False,
 ) -> None:
     """Delete one dead-lettered or cancelled task, or all dead letters in a queue.
 
@@ -164,21 +171,22 @@ async def task_dismiss(
 
     kvctl task dismiss --queue images --all
     """
-    _check_selection("dismiss", id_, queue, every)
-    if every:
+    _check_selection("dismiss", id_, queue, select_all)
+    if select_all:
         ids = list(await _dead_letters(session, queue))
-        if_state = await dead_letter_check(session.client)
+        if_state = await dead_letter_condition(session.client)  # spares a task that was retried since the listing
         dismiss = partial(session.client.tasks.dismiss, exact=True, if_state=if_state)
         count = await _apply_to_all(dismiss, ids)
     else:
-        await session.client.tasks.dismiss(id_, exact=False, if_state="")
+        await session.client.tasks.dismiss(id_, exact=False)
         count = 1
     session.show({"dismissed": count}, str(count))
 
 
-def _check_selection(action: str, id_: str, queue: str, every: bool) -> None:
-    required, forbidden = (queue, id_) if every else (id_, queue)
-    if forbidden or not required:
+def _check_selection(action: str, id_: str, queue: str, select_all: bool) -> None:
+    names_one_task = id_ and not queue and not select_all
+    names_whole_queue = queue and select_all and not id_
+    if not (names_one_task or names_whole_queue):
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
 
 
@@ -189,19 +197,19 @@ async def _dead_letters(session: Session, queue: str) -> dict[str, bool]:
 
 
 async def _apply_to_all(action: Callable[[str], Awaitable[None]], ids: list[str]) -> int:
-    """Return for how many tasks the action succeeded. A task is skipped if it is gone or the cluster refuses."""
+    """Run the action for each task, and return how often it succeeded. Warns of tasks that are gone or refused."""
     skipped: Counter[str] = Counter()
 
     async def apply(id_: str) -> None:
         try:
             await action(id_)
-        except UpgradeRequired:
+        except UpgradeRequired:  # a kind of PreconditionFailed that concerns all tasks
             raise
         except (NotFound, PreconditionFailed) as error:
             skipped[error.message] += 1
 
-    for start in range(0, len(ids), RETRY_CONCURRENCY):
-        await asyncio.gather(*map(apply, ids[start : start + RETRY_CONCURRENCY]))
+    for start in range(0, len(ids), BULK_CONCURRENCY):
+        await asyncio.gather(*map(apply, ids[start : start + BULK_CONCURRENCY]))
     for reason, number in skipped.items():
         say(f"warning: skipped {number}: {reason}")
     return len(ids) - skipped.total()

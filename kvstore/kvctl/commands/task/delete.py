@@ -1,4 +1,8 @@
-"""`kvctl task delete`."""
+"""`kvctl task delete`.
+
+A deleted task's bytes can linger in the members' files. --erase therefore commits an erasure, which makes every member
+rewrite its files. Django tasks also store their errors in keys under DJANGO_KEYS, whose history must be erased too.
+"""
 
 import sys
 from collections.abc import Collection, Iterable, Iterator
@@ -22,8 +26,8 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import Deleted, DeletionFilters
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
-_CLAIM: Final = "No file of any member holds the deleted tasks, except for earlier backups"
-_COPIES: Final = (
+_FINISHED_MESSAGE: Final = "No file of any member holds the deleted tasks, except for earlier backups"
+_COPIES_NOTE: Final = (
     "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal, "
     "or a descendant whose link to the run has expired. `kvctl task list --text` searches the remaining arguments."
 )
@@ -31,9 +35,9 @@ _NOT_ERASED: Final = (
     "no task was deleted, so nothing was erased; "
     f"to erase tasks that were deleted earlier, run `kvctl history erase {QUEUE_KEYS.decode()}`"
 )
-_ERASE_TASKS: Final = f"kvctl history erase {QUEUE_KEYS.decode()} --yes"
-_ERASE_ALL: Final = (
-    _ERASE_TASKS,
+_ERASE_TASKS_COMMAND: Final = f"kvctl history erase {QUEUE_KEYS.decode()} --yes"
+_ERASE_ALL_COMMANDS: Final = (
+    _ERASE_TASKS_COMMAND,
     f"kvctl history erase {DJANGO_KEYS} --prefix --yes  # for Django tasks; erases the past errors of all of them",
 )
 
@@ -52,7 +56,7 @@ async def task_delete(
     until: arguments.Until = None,
     finished_before: arguments.FinishedBefore = None,
     text: arguments.Text = None,
-    every: Annotated[bool, typer.Option("--all", help="Select all tasks, if no filter is given.")] = False,
+    select_all: Annotated[bool, typer.Option("--all", help="Select all tasks, if no filter is given.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the IDs of what would be deleted.")] = False,
     yes: Yes = False,
     erase: Annotated[
@@ -93,8 +97,8 @@ async def task_delete(
     )
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
-    selects_by_filter = bool(filters) or every
-    if bool(ids) == selects_by_filter:
+    selects_by_filter = bool(filters) or select_all
+    if bool(ids) == selects_by_filter:  # both or neither
         raise usage("task delete: give either IDs, or filters or --all")
     if "" in (*ids, *filters.values()):
         raise usage("task delete: an ID or a filter is empty")
@@ -114,7 +118,7 @@ async def task_delete(
         plan = await _delete(session, ids, filters, dry_run=True)
         _confirm(plan, erase)
         confirmed_ids = plan.ids
-    with _advising(_ERASE_ALL) if erase else nullcontext():
+    with _advise_on_failure(_ERASE_ALL_COMMANDS) if erase else nullcontext():
         result = await _delete(session, ids, filters, among=confirmed_ids)
 
     _say_refusals(result)
@@ -135,6 +139,10 @@ async def _delete(
     dry_run: bool = False,
     among: Collection[str] | None = None,
 ) -> "Deleted":
+    """Delete the tasks with these IDs or, without IDs, those that match the filters.
+
+    among: limits the filters to the tasks that the user has confirmed.
+    """
     from kvstore.client.tasks import Deleted
 
     if not ids:
@@ -147,8 +155,9 @@ async def _delete(
         if id_ in deleted:  # it was a descendant of an earlier task
             continue
         try:
+            # With `partly`, a task that must stay for a descendant or its group is reported in `reasons`.
             result = await session.client.tasks.delete(id_, dry_run=dry_run, partly=True)
-        except UpgradeRequired:
+        except UpgradeRequired:  # a kind of PreconditionFailed that concerns all tasks
             raise
         except (NotFound, PreconditionFailed) as error:
             reasons[id_] = error.message
@@ -185,33 +194,35 @@ async def _erase_and_report(session: Session, result: "Deleted", wait_seconds: f
 
     say(f"Deleted {counted(result.deleted, 'task')}.")
     for parent in sorted(result.parents - set(result.ids)):
-        with _advising(_ERASE_ALL), suppress(NotFound):
-            await session.client.tasks.get(parent)
+        with _advise_on_failure(_ERASE_ALL_COMMANDS), suppress(NotFound):
+            await session.client.tasks.get(parent)  # a probe: NotFound skips the warning
             say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
 
-    number = await _erase(session.client, result.ids)
-    status = await history_erase.wait_for_erasure(session.client, number, wait_seconds)
-    document = _counts(result) | {"erasure": number} | history_erase.members_json(status, number)
+    erasure_number = await _erase(session.client, result.ids)
+    status = await history_erase.wait_for_erasure(session.client, erasure_number, wait_seconds)
+    document = _counts(result) | {"erasure": erasure_number} | history_erase.members_json(status, erasure_number)
     session.show(document, str(result.deleted))
-    history_erase.report(session, status, number, _CLAIM, _COPIES)
+    history_erase.report(session, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
 
 
 async def _erase(client: "Client", ids: Collection[str]) -> int:
     """Commit the erasures for these deleted tasks, and return the number of the last one."""
     # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
-    with _advising(_ERASE_ALL):
-        past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
-        has_django = past.values or past.more
+    with _advise_on_failure(_ERASE_ALL_COMMANDS):
+        django_plan = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
+        has_django = django_plan.values or django_plan.more
         attempts = await _django_attempts(client, ids) if has_django else {}
 
     if attempts:
-        remaining = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
-        with _advising(remaining.values()):
+        remaining_commands = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
+        # `values()` is a live view, so a failure prints only the commands for the prefixes that are left.
+        with _advise_on_failure(remaining_commands.values()):
             for prefix, keys in attempts.items():
-                result = await client.erase_history(min(keys), max(keys) + b"\0")
-                del remaining[prefix]
+                range_end = max(keys) + b"\0"  # the first possible key after the last one
+                result = await client.erase_history(min(keys), range_end)
+                del remaining_commands[prefix]
     else:
-        with _advising([_ERASE_TASKS]):
+        with _advise_on_failure([_ERASE_TASKS_COMMAND]):
             result = await client.erase_history(QUEUE_KEYS)
 
     if has_django:
@@ -227,14 +238,14 @@ async def _django_attempts(client: "Client", ids: Collection[str]) -> dict[str, 
     attempts: dict[str, set[bytes]] = {}
     async for change in client.history(DJANGO_KEYS, prefix=True):
         key = change.event.kv.key
-        prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")
+        prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")  # up to and including the last slash
         if prefix in prefixes and is_django_attempt(key, prefix):
             attempts.setdefault(prefix, set()).add(key)
     return dict(sorted(attempts.items()))
 
 
 @contextmanager
-def _advising(commands: Iterable[str]) -> Iterator[None]:
+def _advise_on_failure(commands: Iterable[str]) -> Iterator[None]:
     """If the block fails or is interrupted, print the commands that finish the erasure."""
     try:
         yield

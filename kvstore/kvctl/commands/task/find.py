@@ -1,4 +1,8 @@
-"""`kvctl task list`."""
+"""`kvctl task list`.
+
+Every cluster can list tasks by ID, filtered by queue and state. The other filters and the newest-first order need the
+task index, which a cluster at an older feature level lacks.
+"""
 
 from collections.abc import AsyncIterator
 from enum import StrEnum
@@ -15,6 +19,9 @@ from kvstore.kvctl.session import Session
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskFilters, TaskInfo
+
+
+NO_LIMIT = 0
 
 
 class Order(StrEnum):
@@ -50,57 +57,68 @@ async def task_list(
 
     kvctl task list --order newest --limit 0 -w json
     """
-    # Scripts override these two flags by repeating them, so the last one counts.
+    # `parse_filters` refuses a repeated flag. Existing scripts repeat these two, so only their last value is passed on.
     if queue:
         queue = [queue[-1]]
     if state:
         state = [state[-1]]
-    filters = arguments.parse_filters(
+    filters: TaskFilters = arguments.parse_filters(
         "task list", workflows, queue=queue, state=state, name=name, parent=parent, since=since, until=until, text=text
     )
-    needs_index = filters.keys() - {"queue", "state"} or state == ["suspended"]
+    other_filters = filters.keys() - {"queue", "state"}
+    needs_index = bool(other_filters) or state == ["suspended"]  # without the index, such runs count as delayed
     if needs_index:
         if order is Order.ID:
             raise usage("task list: --order id works only with --queue and with a --state other than suspended")
         order = Order.NEWEST
 
+    if order is None:
+        order = await _choose_order(session, filters)
+
     # One task beyond the limit shows whether there are more.
-    tasks = _find(session, order, limit + 1 if limit else 0, filters)
+    fetch_limit = NO_LIMIT if limit == NO_LIMIT else limit + 1
+    tasks = session.client.tasks.find_all(newest_first=order is Order.NEWEST, limit=fetch_limit, **filters)
     await _print_tasks(session, tasks, limit)
 
 
 async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit: int) -> None:
+    """Print up to `limit` tasks: as they arrive for scripts, and in aligned columns at the end for people."""
     rows: list[tuple[str, ...]] = []
     count = 0
-    partial = 0
+    partial_matches = 0
     has_more = False
     async for task in tasks:
-        if limit and count == limit:
+        if limit != NO_LIMIT and count == limit:  # this is the extra task, and the last one
             has_more = True
             continue
         count += 1
         if task.is_partial_match:
-            partial += 1
+            partial_matches += 1
         if session.is_for_people:
             rows.append(output.readable_row(task))
         else:
             output.show_record(session, task, "\t".join(output.task_row(task)))
     if session.is_for_people:
         output.write_readable(session, output.TASK_TITLES, rows)
-    if partial:
-        say(f"warning: in {partial} of these tasks, the text is only a part of a longer word, number or address")
+    if partial_matches:
+        say(
+            f"warning: in {partial_matches} of these tasks, the text is only a part of a longer word, number or address"
+        )
     if has_more:
         say("there are more tasks; see --limit")
 
 
-async def _find(session: Session, order: Order | None, limit: int, filters: "TaskFilters") -> AsyncIterator["TaskInfo"]:
+async def _choose_order(session: Session, filters: "TaskFilters") -> Order:
+    """Choose the order if --order is omitted. People get the newest first, or a note on why that is not possible."""
+    # A newest-first list would omit a subscription's messages.
     is_subscription = filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE)
-    prefers_newest = session.is_for_people and not is_subscription
-    if order is None and prefers_newest:
-        try:
-            await session.client.tasks.find(newest_first=True, limit=1, **filters)
-            order = Order.NEWEST
-        except PreconditionFailed as error:
-            say(f"the tasks are sorted by ID: {error.message}")
-    async for task in session.client.tasks.find_all(newest_first=order is Order.NEWEST, limit=limit, **filters):
-        yield task
+    if is_subscription or not session.is_for_people:
+        return Order.ID
+
+    try:
+        # This query is a probe, which fails if the index is not available.
+        await session.client.tasks.find(newest_first=True, limit=1, **filters)
+    except PreconditionFailed as error:
+        say(f"the tasks are sorted by ID: {error.message}")
+        return Order.ID
+    return Order.NEWEST

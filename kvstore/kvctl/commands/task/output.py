@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 TASK_TITLES: Final = ("ID", "CALL", "STATE", "QUEUE", "ATTEMPT", "STARTED", "DURATION", "DETAILS")
 CALL_LENGTH: Final = 60  # a list shortens longer calls
+# `-w fields` prints these only if they are set.
 _OPTIONAL_FIELDS: Final = (
     "is_workflow",
     "parent",
@@ -58,7 +59,7 @@ def _details(task: "TaskInfo") -> str:
     details = note(task)
     if task.is_suspended and task.progress:
         details = f"waits for {escaped(task.progress)}"
-    if task.state == "delayed" and task.time_ms:
+    if task.state == "delayed" and task.time_ms:  # for a delayed task, this is when it is due
         return joined("; ", details, f"until {shown_ns(task.time_ms * 10**6)}")
     return details
 
@@ -75,6 +76,7 @@ def write_readable(session: Session, titles: Sequence[str], rows: Iterable[Seque
 
 
 def state(task: "TaskInfo") -> str:
+    """Return the state as people see it, such as "dead-lettered" for the API's "failed"."""
     return state_word(task.state, task.is_suspended)
 
 
@@ -85,7 +87,7 @@ def call(task: "TaskInfo") -> str:
     arguments = call_arguments(task.payload)
     if arguments is not None:
         positional, named = arguments
-        with suppress(RecursionError):
+        with suppress(RecursionError):  # deeply nested arguments are shown as raw text
             words = [repr(value) for value in positional]
             words += [f"{name}={value!r}" for name, value in named.items()]
             return f"{task.name}({', '.join(words)})"
@@ -124,8 +126,16 @@ def shortened(text: str, length: int) -> str:
 
 def task_row(task: "TaskInfo") -> tuple[str, ...]:
     """Return the columns that scripts parse."""
-    when = iso_time(task.time_ms * 10**6) if task.time_ms else ""
-    return escaped(task.id), task.state, escaped(task.queue), escaped(task.name), str(task.attempt), when, note(task)
+    time_text = iso_time(task.time_ms * 10**6) if task.time_ms else ""
+    return (
+        escaped(task.id),
+        task.state,
+        escaped(task.queue),
+        escaped(task.name),
+        str(task.attempt),
+        time_text,
+        note(task),
+    )
 
 
 def note(task: "TaskInfo") -> str:
@@ -138,11 +148,12 @@ def last_line(error: str) -> str:
 
 
 def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry") -> dict[str, Any]:
+    """Return the fields that are not empty, with bytes in base64."""
     document = {}
     for name, value in present(**asdict(record)).items():
         if isinstance(value, bytes):
             document[name] = base64_text(value)
-        elif value != {}:
+        elif value != {}:  # `present` keeps empty dicts
             document[name] = value
     return document
 
@@ -162,7 +173,7 @@ def show_record(session: Session, record: "TaskInfo | QueueInfo | ScheduleInfo",
 
 
 def _write_field(name: str, value: object) -> None:
-    title = "ID" if name == "id" else name.title().replace("_", "")
+    title = "ID" if name == "id" else name.title().replace("_", "")  # time_ms becomes TimeMs
     if isinstance(value, dict):
         value = json.dumps(value)
     if isinstance(value, str):

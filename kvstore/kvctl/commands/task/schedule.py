@@ -94,7 +94,7 @@ async def task_schedule(
             cron=cron,
             every=seconds(every, "--every") if every else 0,
             time_zone=time_zone,
-            paused=paused if changes_pause else None,
+            paused=paused if changes_pause else None,  # with None, the client warns if this ends a pause
             may_overlap=overlap,
         )
     elif changes_pause:
@@ -111,7 +111,7 @@ async def _print_schedules(session: Session, name: str) -> None:
 
 
 def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
-    when = f"{schedule.cron} {schedule.time_zone}".strip() if schedule.cron else f"every {schedule.every:g}s"
-    next_ = iso_time(schedule.next_ms * 10**6) if schedule.next_ms else "paused"
-    names = [escaped(text) for text in (schedule.name, when, schedule.task, schedule.queue)]
-    return (*names, next_, escaped(schedule.last_id), str(schedule.skipped))
+    recurrence = f"{schedule.cron} {schedule.time_zone}".strip() if schedule.cron else f"every {schedule.every:g}s"
+    next_run = iso_time(schedule.next_ms * 10**6) if schedule.next_ms else "paused"
+    cells = [escaped(text) for text in (schedule.name, recurrence, schedule.task, schedule.queue)]
+    return (*cells, next_run, escaped(schedule.last_id), str(schedule.skipped))

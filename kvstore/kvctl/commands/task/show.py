@@ -1,4 +1,7 @@
-"""`kvctl task show`."""
+"""`kvctl task show`.
+
+A workflow run's journal records its steps, waits, signals and child tasks. The timeline has a row for each entry.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -30,7 +33,8 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
     """
     try:
         task = await session.client.tasks.get(id_, exact=False)
-    except PreconditionFailed as error:  # a script may have the id from `submit`, so an exact match still wins
+    except PreconditionFailed as error:
+        # Several queues have this ID. A script may have it from `task submit`, so show the task that matches exactly.
         task = await session.client.tasks.get(id_)
         say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
     journal = await session.client.tasks.journal(id_) if task.is_workflow else []
@@ -43,9 +47,10 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
     if session.write_out is WriteOut.FIELDS:
         output.show_record(session, task)
         return
-    session.show(None, *_details(task, session.is_for_people))
+    for line in _task_lines(task, session.is_for_people):
+        write(line)
     if any(entry.kind == "child" for entry in journal):
-        with suppress(PreconditionFailed):  # without the index, only the timeline shows the children
+        with suppress(PreconditionFailed):  # a cluster without the task index cannot list children
             await _show_children(session, id_)
     if journal:
         _show_timeline(session, journal)
@@ -57,7 +62,7 @@ def _show_timeline(session: Session, journal: Sequence["JournalEntry"]) -> None:
     if session.is_for_people:
         output.write_readable(session, TIMELINE_TITLES, rows)
     else:
-        for _number, *cells in rows:
+        for _number, *cells in rows:  # the output for scripts has no ENTRY column
             write("\t".join(cells))
 
 
@@ -71,10 +76,11 @@ async def _show_children(session: Session, id_: str) -> None:
 
 
 def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterator[tuple[str, ...]]:
-    names = {entry.key: entry.name for entry in journal if entry.kind == "child"}  # a child's end has no name
+    # The entry for a child's completion has no name, but has the same key as the entry that started the child.
+    child_names = {entry.key: entry.name for entry in journal if entry.kind == "child"}
     for entry in journal:
-        time = _time(entry.time_ms, is_for_people)
-        name = entry.name or names.get(entry.key, "")
+        time = _time_text(entry.time_ms, is_for_people)
+        name = entry.name or child_names.get(entry.key, "")
         took = f"{entry.took:.3f}s" if entry.kind in ("step", "retry") else ""
         details = _entry_details(entry, is_for_people)
         yield str(entry.number), time, entry.kind, escaped(name), took, escaped(details)
@@ -82,17 +88,17 @@ def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterato
 
 def _entry_details(entry: "JournalEntry", is_for_people: bool) -> str:
     state = state_word(entry.state) if is_for_people else entry.state
-    outcome = output.last_line(entry.error) or _text(entry.data)
+    outcome = output.last_line(entry.error) or _decode(entry.data)
     parts = [state, output.shortened(outcome, DETAIL_LENGTH)]
-    if entry.wait is not None:
+    if entry.wait is not None:  # in seconds
         due_ms = entry.time_ms + round(1000 * entry.wait)
-        parts.append(f"until {_time(due_ms, is_for_people)}")
+        parts.append(f"until {_time_text(due_ms, is_for_people)}")
     if entry.user:
         parts.append(f"by {entry.user}")
     return joined(" ", *parts)
 
 
-def _time(time_ms: int, is_for_people: bool) -> str:
+def _time_text(time_ms: int, is_for_people: bool) -> str:
     if not time_ms:
         return ""
     time_ns = time_ms * 10**6
@@ -106,23 +112,23 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
     progress_title = "Waits for" if is_waiting_run else "Progress"
     fields = {
         "ID": task.id,
-        "Call": "",
+        "Call": "",  # reserves the position; filled in below
         "Queue": task.queue,
         "Priority": str(task.priority),
         "Name": task.name,
         "Parent": task.parent,
-        "Payload": _text(task.payload),
+        "Payload": _decode(task.payload),
         "State": task.state,
-        time_title: _time(task.time_ms, is_for_people),
+        time_title: _time_text(task.time_ms, is_for_people),
         "Attempt": str(task.attempt),
         "Worker": f"{task.worker:x}" if task.worker else "",
         progress_title: task.progress,
-        "Status": _text(task.status),
-        "Result": _text(task.result),
+        "Status": _decode(task.status),
+        "Result": _decode(task.result),
         "Unread signals": str(task.unread_signals or ""),
         "Compensated": "yes; a retry does not undo that" if task.has_compensated else "",
-        "Submitted": _time(task.submitted_ms, is_for_people),
-        "Started": _time(task.started_ms, is_for_people),
+        "Submitted": _time_text(task.submitted_ms, is_for_people),
+        "Started": _time_text(task.started_ms, is_for_people),
         "Duration": output.duration(task),
     }
     if is_for_people:  # the call replaces the name and the payload
@@ -130,7 +136,7 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
     return fields
 
 
-def _details(task: "TaskInfo", is_for_people: bool) -> Iterator[str]:
+def _task_lines(task: "TaskInfo", is_for_people: bool) -> Iterator[str]:
     for title, text in _fields(task, is_for_people).items():
         if text:
             yield f"{title}: {escaped(text)}"
@@ -142,5 +148,5 @@ def _details(task: "TaskInfo", is_for_people: bool) -> Iterator[str]:
             yield f"  {escaped(line)}"
 
 
-def _text(data: bytes) -> str:
+def _decode(data: bytes) -> str:
     return data.decode(errors="surrogateescape")

@@ -98,7 +98,7 @@ async def task_submit(
         heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),
         start_timeout=seconds(start_timeout, "--start-timeout"),
         deadline=seconds(deadline, "--deadline"),
-        on_failure=make_task(on_failure, (), {}, {"queue": queue}) if on_failure else None,
+        on_failure=make_task(on_failure, args=(), kwargs={}, options={"queue": queue}) if on_failure else None,
     )
     if retries is not None:
         options["retries"] = retries
@@ -110,25 +110,26 @@ async def task_submit(
         options["keep"] = seconds(keep, "--keep")
 
     task = make_task(name, positional, named, options)
-    task.id = id_ or task.id
+    if id_:
+        task.id = id_  # replaces the generated ID
     task.is_workflow = workflow
     for header_name, text in parse_headers("task submit", header).items():
         task.headers.add(name=header_name, value=text)
 
     submitted = await session.client.tasks.submit([task])
-    stored_id = submitted.ids[0]
+    stored_id = submitted.ids[0]  # for a duplicate, the ID of the existing task
     # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
     may_be_own_retry = submitted.repeated and not id_
     duplicate = bool(submitted.duplicates) and not may_be_own_retry
     if duplicate:
         print(f"no task was created: this is a duplicate of {escaped(stored_id)}", file=sys.stderr)
     if wait:
-        await _print_result(session, stored_id)
+        await _wait_and_print_result(session, stored_id)
     else:
         session.show(present(id=stored_id, duplicate=duplicate), stored_id)
 
 
-async def _print_result(session: Session, id_: str) -> None:
+async def _wait_and_print_result(session: Session, id_: str) -> None:
     print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look up the task after Ctrl-C
     task: TaskInfo | None = None
     while task is None or task.state not in FINISHED:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 WATCHED_MAX: Final = 100  # maximum number of tasks that `task watch` shows if no ID is given
-_SHARE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
+_PROGRESS_NUMBERS: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
 
 
 async def task_watch(
@@ -50,7 +50,7 @@ async def task_watch(
             say(f"more than {WATCHED_MAX} tasks are running; the others are not watched")
             tasks = tasks[:WATCHED_MAX]
 
-    display = _bars() if session.is_for_people else _lines(session)
+    display = _bar_display() if session.is_for_people else _line_display(session)
     with display as show:
         while tasks:
             for task in tasks:
@@ -69,7 +69,8 @@ Show = Callable[["TaskInfo"], None]
 
 
 @contextmanager
-def _lines(session: Session) -> Iterator[Show]:
+def _line_display(session: Session) -> Iterator[Show]:
+    """Yield a function that prints a task, unless the task is unchanged since it was last printed."""
     shown: dict[str, TaskInfo] = {}
 
     def show(task: "TaskInfo") -> None:
@@ -82,12 +83,13 @@ def _lines(session: Session) -> Iterator[Show]:
 
 
 @contextmanager
-def _bars() -> Iterator[Show]:
+def _bar_display() -> Iterator[Show]:
+    """Yield a function that creates or updates a task's progress bar."""
     from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
     task_column = TextColumn("{task.fields[what]}", markup=False)
     state_column = TextColumn("{task.fields[state]}", markup=False)
-    with Progress(task_column, BarColumn(20), state_column, TimeElapsedColumn()) as progress:
+    with Progress(task_column, BarColumn(bar_width=20), state_column, TimeElapsedColumn()) as progress:
         bars: dict[str, TaskID] = {}
 
         def show(task: "TaskInfo") -> None:
@@ -95,7 +97,7 @@ def _bars() -> Iterator[Show]:
             if task.id not in bars:
                 what = f"{escaped(task.id)} {escaped(task.name)}"
                 bars[task.id] = progress.add_task("", total=None, what=what, state=state)
-            done, total = (1, 1) if task.state == "done" else share(task.progress)
+            done, total = (1, 1) if task.state == "done" else share(task.progress)  # 1 of 1 is a full bar
             progress.update(bars[task.id], completed=done, total=total, state=state)
             if task.state in FINISHED:
                 progress.stop_task(bars[task.id])
@@ -105,8 +107,8 @@ def _bars() -> Iterator[Show]:
 
 def share(progress: str) -> tuple[float, float | None]:
     """Parse (completed, total) from a worker's progress text. The total is None if the text has no such numbers."""
-    match = _SHARE.search(progress)
+    match = _PROGRESS_NUMBERS.search(progress)
     if match is None:
         return 0, None
     completed, total = match.groups(default="100")  # a percentage has no total
-    return float(completed), float(total) or None
+    return float(completed), float(total) or None  # a total of 0 counts as unknown
