@@ -54,6 +54,7 @@ BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 1.0  # bounds the time to reconnect after a partition
 BACKOFF_GRAIN: Final = 1024  # the number of distinct values of the backoff's jitter
 OUTAGE_SECONDS: Final = 60.0  # a peer that is away for less is starting or restarting, which needs no warning
+OUTAGE_ADVICE: Final = "Start the peer or repair the connection; if it is gone for good, remove it from the cluster"
 SCHEMES: Final = ("http", "https")
 UNIX: Final = "unix://"  # the rest of such a URL is the path of a Unix socket
 
@@ -350,7 +351,7 @@ class _Link:
         self._retry = asyncio.Event()  # set to skip the backoff and reconnect now
         self._trouble = ""  # the last failure that was logged, so that it is not logged again
         self._trouble_since = 0  # when the attempts began to fail
-        self._trouble_level = logging.INFO
+        self._has_warned_of_outage = False
         self._call: Any = None  # the open stream, or None if this gRPC implementation has no `write_nowait`
         self._closed = False
         self._lost = False  # the stream has closed, and we have not yet checked whether the peer has exited
@@ -513,24 +514,28 @@ class _Link:
             if up:
                 logger.info("%x has a stream to %x", self._transport.identity.node_id, self._node_id)
                 self._trouble = ""
+                self._has_warned_of_outage = False
         if not up:
             self._transport.unsent[self._node_id] += len(self._queue)
             self._queue.clear()
             self._queue_bytes = 0
 
     def _report(self, url: str, trouble: str, refused: bool) -> None:
-        """Log a failure, unless it is the same as the previous one. Only a refusal or an outage is a warning."""
-        own = self._transport.identity.node_id
+        """Log a failure, unless it is the same as the previous one. Warn of a refusal, and once of each outage."""
         now = self._transport.runtime.clock()
         if not self._trouble:
             self._trouble_since = now
         is_outage = now - self._trouble_since >= OUTAGE_SECONDS * 1e9
-        level = logging.WARNING if refused or is_outage else logging.INFO
-        if trouble == self._trouble and level == self._trouble_level:
-            return
-
+        is_new = trouble != self._trouble
         self._trouble = trouble
-        self._trouble_level = level
-        logger.log(level, "%x has no stream to %x at %s: %s", own, self._node_id, url, trouble)
+
+        text = f"{self._transport.identity.node_id:x} has no stream to {self._node_id:x} at {url}: {trouble}"
         if refused:
-            self._transport.on_refused(PeerRefused(f"{self._node_id:x} at {url} refused this node: {trouble}"))
+            if is_new:
+                logger.warning(text)
+                self._transport.on_refused(PeerRefused(f"{self._node_id:x} at {url} refused this node: {trouble}"))
+        elif is_outage and not self._has_warned_of_outage:
+            self._has_warned_of_outage = True
+            logger.warning("%s. This has lasted for %.0f s. %s", text, OUTAGE_SECONDS, OUTAGE_ADVICE)
+        elif is_new:
+            logger.info(text)

@@ -12,7 +12,16 @@ from raft.codec import FORMAT, decode_hello, encode_batch
 from raft.errors import ConfigError, PeerRefused
 from raft.messages import Forward, Heartbeat, Message
 from raft.runtime import Runtime, SeededRng
-from raft.transport.grpc import METADATA_KEYS, METHOD, Arguments, GrpcTransport, PeerIdentity, address_of
+from raft.transport.grpc import (
+    METADATA_KEYS,
+    METHOD,
+    OUTAGE_SECONDS,
+    Arguments,
+    GrpcTransport,
+    PeerIdentity,
+    _Link,
+    address_of,
+)
 from raft.types import NodeId
 from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, until
 from tests.support.certificates import Certificates
@@ -337,6 +346,32 @@ async def test_grpc_reconnects_immediately_when_the_peer_connects_first() -> Non
     await until(lambda: one.connected() == {2} and two.connected() == {1})
     await two.stop()
     await one.stop()
+
+
+async def test_grpc_warns_once_of_each_outage_with_its_cause_and_advice(caplog: pytest.LogCaptureFixture) -> None:
+    seconds = 0.0
+    transport = GrpcTransport(identity(1), [], runtime=Runtime(clock=lambda: int(seconds * 1e9)))
+    link = _Link(transport, 2, ["unix://peer"])
+    link.close()  # the link never connects; the test reports the failures
+    await asyncio.wait([link.task])
+    caplog.set_level("WARNING", "raft.transport")
+
+    for _ in range(2):
+        caplog.clear()
+        link._report(link.url, "no response", refused=False)
+        seconds += OUTAGE_SECONDS - 1
+        link._report(link.url, "no response", refused=False)
+        assert caplog.messages == []
+
+        seconds += 1
+        for cause in ("no response", "no route", "no response"):
+            link._report(link.url, cause, refused=False)
+        [warning] = caplog.messages
+        assert warning.startswith("1 has no stream to 2 at unix://peer: no response")
+        assert "remove it from the cluster" in warning
+
+        link._set_up(True)
+        link._set_up(False)
 
 
 async def test_grpc_port_in_use_raises_an_oserror_with_the_address() -> None:

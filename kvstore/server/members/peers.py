@@ -46,7 +46,6 @@ VOTED_FILE: Final = "was-voter"  # marker file: this member was added after the 
 # A removed member waits this long before it exits, so that it can still respond and the others can take over.
 REMOVED_GRACE_SECONDS: Final = 1.0
 LEAVING_ELECTIONS: Final = 2  # election timeouts to wait before closing the streams to a removed member
-UNREACHABLE_SECONDS: Final = 60.0  # a peer that is disconnected for longer than this is not merely restarting
 NEVER: Final = 2**64
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
@@ -166,7 +165,6 @@ class Peers:
         # The state of each peer
         self._connected: dict[NodeId, float] = {}  # when it connected
         self._changed: dict[NodeId, float] = {}  # when it last connected or disconnected, or became known
-        self._unreachable: set[NodeId] = set()  # those that have been disconnected for UNREACHABLE_SECONDS
         self._refusals: dict[NodeId, PeerRefused] = {}  # the rejection that it has sent to this member
         self._zones: dict[NodeId, str] = {}  # the zone that it reported when it last connected
         self._priorities: dict[NodeId, int] = {}  # the leader priority that it last reported
@@ -331,22 +329,6 @@ class Peers:
         connected = self._transport.connected()
         if connected != self._connected.keys():
             self._note_connected(connected, now)
-        self._warn_of_unreachable_peers(now)
-
-    def _warn_of_unreachable_peers(self, now: float) -> None:
-        """Warn once for each long outage of a peer."""
-        unreachable = set()
-        for node_id, is_connected, since in self.links():
-            if not is_connected and now - since >= UNREACHABLE_SECONDS:
-                unreachable.add(node_id)
-
-        for node_id in sorted(unreachable - self._unreachable):
-            log.warning(
-                "peer has been unreachable for a minute",
-                peer=self.name_of(node_id),
-                what_to_do=f"start it or repair the network; if it is gone for good: kvctl member remove {node_id:x}",
-            )
-        self._unreachable = unreachable
 
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Update the pending members after the configurations in the log have changed."""
