@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, final
 
 import structlog
@@ -28,7 +28,8 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
-LOG_SECONDS: Final = 60.0  # the least time between two log lines about deleted dead letters
+LOG_SECONDS: Final = 60.0  # the least time between two log lines about dead letters, or about skipped runs
+LOGGED_NAMES_MAX: Final = 20  # the schedules that one log line names
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
 POSTPONED_MS: Final = 3_600_000
@@ -37,6 +38,42 @@ PAUSE_SECONDS: Final = 2.0
 REPORT_SECONDS: Final = 5.0  # after an outage, how long workers get to report before their attempts time out
 
 log = structlog.get_logger(__name__)
+
+
+@final
+class _SkippedRuns:
+    """Logs the schedules that skip runs. The applier decides on a skip, and counts it in the schedule's `skipped`."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._counts_before: dict[str, int] = {}  # by schedule: its `skipped` before the last proposal
+        self._unlogged: set[str] = set()  # the schedules that have skipped a run since the last log line
+        self._log_at = -math.inf
+
+    def before_proposal(self, names: Iterable[str]) -> None:
+        """Remember the counts of the schedules whose runs are about to be proposed."""
+        self._counts_before = {name: self._count(name) for name in names}
+
+    def report(self) -> None:
+        """Log the schedules whose counts have grown. Those found within LOG_SECONDS of a line go into the next one."""
+        counts_before = self._counts_before
+        self._counts_before = {}
+        for name, count_before in counts_before.items():
+            if self._count(name) > count_before:
+                self._unlogged.add(name)
+
+        if self._unlogged and self._replica.now() >= self._log_at:
+            log.info(
+                "schedules have skipped runs, because their last tasks are unfinished or a quota is full",
+                count=len(self._unlogged),
+                schedules=sorted(map(schedules.given_name, self._unlogged))[:LOGGED_NAMES_MAX],
+            )
+            self._unlogged.clear()
+            self._log_at = self._replica.now() + LOG_SECONDS
+
+    def _count(self, name: str) -> int:
+        schedule = read_schedule(TaskRows(self._replica.store), name)
+        return 0 if schedule is None else schedule.skipped
 
 
 @final
@@ -58,6 +95,7 @@ class TaskClock:
         self._polled_at = -math.inf  # the event loop time of the last poll
         self._timeouts_from = 0.0
         self._log_at = -math.inf
+        self._skipped_runs = _SkippedRuns(replica)
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
@@ -73,7 +111,9 @@ class TaskClock:
             return
 
         try:
+            self._skipped_runs.report()
             due = self._due(self._replica.log_time())
+            self._skipped_runs.before_proposal(due.next)
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
             self._proposing = True

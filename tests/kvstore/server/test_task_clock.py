@@ -72,12 +72,16 @@ async def test_missed_runs_are_logged(rig: Rig, seconds: int, has_missed: bool) 
     assert any("missed" in line["event"] for line in logged) == has_missed
 
 
-async def test_skipped_runs_are_counted(rig: Rig) -> None:
+async def test_skipped_runs_are_counted_and_logged_at_a_limited_rate(rig: Rig) -> None:
     await rig.tasks.set_schedule("job", Task(), every=60)
     await rig.tasks.set_schedule("overlapping", Task(), every=60, may_overlap=True)
-    for seconds in (60, 60, 59, 1, 0):
-        rig.server.clock += seconds
-        await rig.poll()
+    with capture_logs() as logged:
+        for seconds in (60, 60, 59, 1, 0):
+            rig.server.clock += seconds
+            await rig.poll()
+    [line] = [line for line in logged if "skipped runs" in line["event"]]
+    assert line["schedules"] == ["job"]
+    assert line["log_level"] == "info"
     assert [schedule.skipped for schedule in await rig.tasks.schedules()] == [2, 0]
 
 
