@@ -18,7 +18,7 @@ from kvstore.mvcc.store import ReadView
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksMark
 from kvstore.server.members.leader_calls import HASH_TASKS, LeaderCalls
 from kvstore.server.members.peers import Peers
-from kvstore.server.replica import Replica
+from kvstore.server.replica import INTERRUPTIONS, Replica
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -83,7 +83,8 @@ class TaskHashes:
             await self._replica.propose_one(Op.TASK, TaskCommand(mark=TasksMark(id=mark)).SerializeToString())
             own = await self.own(mark)
         except KvError as error:
-            log.info("could not compare the tasks of the members", reason=error.message)
+            report = log.info if error in INTERRUPTIONS else log.warning
+            report("could not compare the tasks of the members", reason=error.message)
             return {}
 
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
