@@ -114,15 +114,15 @@ class AdminSocket:
     # Commands
 
     def _set(self, request: Request) -> dict[str, Any]:
-        name = _text(request, "name")
-        actions = _text(request, "actions")
+        name = _string_field(request, "name")
+        actions = _string_field(request, "actions")
         arm(name, actions)
         log.info("failpoint armed", name=name, actions=actions)
         return {}
 
     def _clear(self, request: Request) -> dict[str, Any]:
-        armed = [point.name for point in listing() if point.actions]
-        names = [_text(request, "name")] if "name" in request else armed
+        armed = [failpoint.name for failpoint in listing() if failpoint.actions]
+        names = [_string_field(request, "name")] if "name" in request else armed
         for name in names:
             disarm(name)
             log.info("failpoint cleared", name=name)
@@ -133,7 +133,7 @@ class AdminSocket:
         return {
             "member": f"{member.member_id:x}",
             "cluster": f"{member.cluster_id:x}",
-            "raft": _plain(member.status()),
+            "raft": _to_json(member.status()),
             "revision": member.store.current_revision,
             "compact_revision": member.store.compact_revision,
             "connected": [f"{peer:x}" for peer in sorted(member.transport.connected())],
@@ -142,19 +142,19 @@ class AdminSocket:
         }
 
 
-def _plain(value: object) -> Any:
+def _to_json(value: object) -> Any:
     """Convert a value to JSON types, with ids in hexadecimal as in the log."""
     if is_dataclass(value):
-        plain = {field.name: _plain(getattr(value, field.name)) for field in fields(value)}
+        plain = {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
         return {name: f"{item:x}" if name in ID_FIELDS else item for name, item in plain.items()}
-    if isinstance(value, dict):
-        return {f"{key:x}": _plain(item) for key, item in value.items()}
+    if isinstance(value, dict):  # the dicts in Raft's status are keyed by member id
+        return {f"{key:x}": _to_json(item) for key, item in value.items()}
     if isinstance(value, Enum):
         return value.name.lower()
     return value if isinstance(value, int | float | str | None) else repr(value)
 
 
-def _text(request: Request, name: str) -> str:
+def _string_field(request: Request, name: str) -> str:
     value = request.get(name)
     if not isinstance(value, str):
         raise AdminError(f"{name!r} must be a string")
@@ -180,7 +180,7 @@ def _remove_stale(path: Path) -> None:
         raise FileExistsError(f"--admin-socket: {path} exists and is not a socket")
     with socket.socket(socket.AF_UNIX) as probe:
         try:
-            probe.connect(str(path))
+            probe.connect(str(path))  # succeeds only if a process listens
         except ConnectionRefusedError:
             path.unlink()
             return

@@ -51,7 +51,7 @@ class LoopLag:
             self._cpu = max(self._cpu, time.thread_time() - cpu_before)
 
     def take(self) -> dict[str, float]:
-        """Return the longest delays since the last call, in milliseconds."""
+        """Return the longest delays since the last call, in milliseconds, and reset them."""
         worst = {"stall_ms": self._stall, "late_ms": self._late, "cpu_ms": self._cpu}
         self._late = self._stall = self._cpu = 0.0
         return {name: round(seconds * 1000, 1) for name, seconds in worst.items()}
@@ -68,6 +68,7 @@ def wants_lag() -> bool:
 def core_wait_seconds() -> float:
     """How long this thread has waited for a core while it was ready to run; 0 if the kernel does not count it."""
     try:
-        return int(SCHEDSTAT.read_text().split()[1]) / 1e9
+        _running_ns, waiting_ns, *_ = SCHEDSTAT.read_text().split()
+        return int(waiting_ns) / 1e9
     except OSError:
         return 0.0

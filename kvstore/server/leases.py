@@ -1,4 +1,4 @@
-"""Connects the lessor of one member to the clock, the log and the leader.
+"""Connects the lessor (a member's table of leases and their expiry) to the clock, the log and the leader.
 
     keep_alive(ids) --> [ list ] --> leads: one read round for all of the list, then the lessor's table
                            ^         else:  one call to the leader for all of the list
@@ -15,6 +15,9 @@ leader change.
 One task renews leases and another one expires them. Revocations and checkpoints are proposed like any other request,
 with many leases in one proposal and one proposal of each kind in flight. The proposal carries the term (see
 kvstore/state/leases.py).
+
+A *checkpoint* records a lease's remaining TTL in the log, so that a new leader does not restart the full TTL.
+`lessor.term` is the term in which this member leads, and 0 on a follower.
 """
 
 import asyncio
@@ -61,6 +64,7 @@ RETRY_SECONDS: Final = 0.05
 NO_LEASE: Final = -1  # the TTL that etcd returns for a lease that does not exist
 # Errors that may disappear with a new leader or after a short wait. Retrying after them is safe.
 TRANSIENT: Final = frozenset({NO_LEADER, NOT_LEADER, LEADER_CHANGED, TIMEOUT_LEADER_FAIL, TIMEOUT_CONNECTION_LOST})
+# After these errors, a proposal has certainly not reached the log.
 NOT_PROPOSED: Final = frozenset({TOO_MANY_REQUESTS, STOPPED})
 
 # A callback that gets each lease's TTL (0 if the lease does not exist), or an error
@@ -73,7 +77,7 @@ def ttl_min(config: ServerConfig) -> int:
     return ceil(ticks * config.heartbeat_interval / 1000)
 
 
-def _ttls(answer: bytes, count: int) -> list[int]:
+def _decode_ttls(answer: bytes, count: int) -> list[int]:
     """Decode the TTLs in another member's response. Raises KvError unless there are exactly `count`."""
     try:
         ttls = list(KeepAliveLeasesResponse.FromString(answer).ttls)
@@ -88,28 +92,28 @@ def _ttls(answer: bytes, count: int) -> list[int]:
 class _KeepAlive:
     """The leases that one caller wants to keep alive."""
 
-    __slots__ = ("done", "forwarded", "ids", "left", "since", "ttls")
+    __slots__ = ("done", "forwarded", "ids", "since", "ttls", "unsettled")
 
     def __init__(self, ids: list[int], done: Renewed, since: float, forwarded: bool) -> None:
         self.ids = ids
         self.done = done
-        self.since = since
+        self.since = since  # the monotonic time of arrival
         # True if a follower forwarded this keep-alive. Retries are then left to that follower.
         self.forwarded = forwarded
         self.ttls = [0] * len(ids)
-        self.left = 0  # how many leases have no outcome yet
+        self.unsettled = 0  # how many leases have no outcome yet
 
     def settle(self, position: int, outcome: int | KvError) -> None:
         """Record the outcome for one lease. The first error fails the whole keep-alive."""
-        if self.left <= 0:
+        if self.unsettled <= 0:
             return
         if isinstance(outcome, KvError):
-            self.left = 0
+            self.unsettled = 0
             self.done(outcome)
             return
         self.ttls[position] = outcome
-        self.left -= 1
-        if not self.left:
+        self.unsettled -= 1
+        if not self.unsettled:
             self.done(self.ttls)
 
 
@@ -135,7 +139,7 @@ class Leases:
         self._leads = asyncio.Event()
         self._proposing: set[Op] = set()  # the kinds of proposals in flight
         # While the lessor's table is loading, the ids of the leases that have changed since the load began.
-        self._loading: set[int] | None = None
+        self._changed_during_load: set[int] | None = None
         self._reload: asyncio.Task[None] | None = None
         self._stopped = False
         calls.methods[KEEP_ALIVE_LEASES] = self._answer_keep_alive
@@ -161,12 +165,13 @@ class Leases:
             self._replica.fail(error)
 
     async def _load(self, view: ReadView) -> None:
+        """Fill the lessor's table from `view`. Entries are applied meanwhile, and their changes take precedence."""
         self.lessor.clear()
-        changed = self._loading = set()
+        changed = self._changed_during_load = set()
         with view:
             async for rows in read_leases(view):
                 self.lessor.load([(id_, row) for id_, row in rows if id_ not in changed])
-        self._loading = None
+        self._changed_during_load = None
 
     async def loaded(self) -> None:
         """Wait until the lessor's table of leases is completely loaded."""
@@ -180,8 +185,8 @@ class Leases:
 
     def changed(self, changes: list[LeaseChange]) -> None:
         """Pass applied lease changes on to the lessor."""
-        if self._loading is not None:
-            self._loading.update(change.lease for change in changes)
+        if self._changed_during_load is not None:
+            self._changed_during_load.update(change.lease for change in changes)
         self.lessor.changed(changes, self._replica.now(), self.applied_term)
 
     # Leadership
@@ -213,6 +218,7 @@ class Leases:
                 self._wakeup.set()
 
     async def run_keep_alives(self) -> None:
+        """Serve the queued keep-alives in batches: renew them on the leader, and forward them on a follower."""
         while True:
             self._renewing = []
             await self._wakeup.wait()
@@ -233,7 +239,7 @@ class Leases:
                 else:
                     await self._forward(batch)
             except KvError as error:
-                failure = error.with_traceback(None)
+                failure = error.with_traceback(None)  # a traceback would keep its frames alive
             else:
                 self._linger.answered(count, self._queued_leases)
                 continue
@@ -253,7 +259,7 @@ class Leases:
                 keep_alive.done(LEADER_CHANGED)
                 continue
 
-            keep_alive.left = len(keep_alive.ids)
+            keep_alive.unsettled = len(keep_alive.ids)
             for position, id_ in enumerate(keep_alive.ids):
                 ttl = self.lessor.renew(id_, now)
                 if ttl == REVOKING:
@@ -274,7 +280,7 @@ class Leases:
     def _clear_checkpoints(self, waiting: list[tuple[_KeepAlive, int]]) -> None:
         """Propose clearing the checkpoints of these leases, so that a new leader gives them their full TTL."""
         ids = [keep_alive.ids[position] for keep_alive, position in waiting]
-        checkpoints = [LeaseCheckpoint(ID=id_) for id_ in dict.fromkeys(ids)]
+        checkpoints = [LeaseCheckpoint(ID=id_, remaining_TTL=0) for id_ in dict.fromkeys(ids)]
 
         def done(result: Result) -> None:
             for keep_alive, position in waiting:
@@ -291,7 +297,7 @@ class Leases:
         if not self.lessor.term:
             return LEADER_CHANGED
         ttl = self.lessor.renew(id_, self._replica.now())
-        if ttl in (REVOKING, CHECKPOINTED):
+        if ttl in (REVOKING, CHECKPOINTED):  # the lease still cannot be renewed, so return a transient error
             return LEADER_CHANGED
         return ttl
 
@@ -307,10 +313,10 @@ class Leases:
         request = KeepAliveLeasesRequest(ids=[id_ for keep_alive in own for id_ in keep_alive.ids])
         try:
             answer = await self._calls.call(KEEP_ALIVE_LEASES, request.SerializeToString(), self._call_timeout)
-            ttls = _ttls(answer, len(request.ids))
+            ttls = _decode_ttls(answer, len(request.ids))
         except KvError as error:
             batch[:] = own
-            failure = NO_LEADER if error == TIMEOUT else error
+            failure = NO_LEADER if error == TIMEOUT else error  # unlike TIMEOUT, NO_LEADER is retried
             raise failure.fresh() from None
 
         offset = 0
@@ -321,7 +327,7 @@ class Leases:
     async def _retry(self, batch: list[_KeepAlive], error: KvError) -> None:
         """Queue the keep-alives again. Fail those that were forwarded, have timed out, or got a permanent error."""
         now = self._replica.now()
-        self.lessor.postpone(now)
+        self.lessor.postpone(now)  # no lease may expire because this member could not renew it
         retried = []
         for keep_alive in batch:
             if keep_alive.forwarded or error not in TRANSIENT:
@@ -408,16 +414,17 @@ class Leases:
         if due.checkpoints:
             checkpoints = [LeaseCheckpoint(ID=id_, remaining_TTL=left) for id_, left in due.checkpoints]
             raw = LeaseCheckpoints(checkpoints=checkpoints, term=self.lessor.term).SerializeToString()
-            self._propose(Op.LEASE_CHECKPOINT, raw, [])
+            self._propose(Op.LEASE_CHECKPOINT, raw, revoked_ids=[])
 
-    def _propose(self, op: Op, raw: bytes, ids: list[int]) -> None:
+    def _propose(self, op: Op, raw: bytes, revoked_ids: list[int]) -> None:
         self._proposing.add(op)
         term = self.lessor.term
 
         def done(result: Result) -> None:
             self._proposing.discard(op)
             if isinstance(result, KvError) and self.lessor.term == term:
-                self.lessor.not_revoked(ids, result, result not in NOT_PROPOSED, self._replica.now())
+                may_still_commit = result not in NOT_PROPOSED
+                self.lessor.not_revoked(revoked_ids, result, may_still_commit, self._replica.now())
 
         self._replica.propose([Proposal(op, raw, done)])
 

@@ -68,7 +68,7 @@ class Lease:
     def __init__(self, id_: int, row: LeaseRow) -> None:
         self.id = id_
         self.ttl = row.ttl
-        self.remaining = row.remaining
+        self.remaining = row.remaining  # the seconds that were left at its checkpoint; 0 if it has none
         self.expiry = 0.0
         self.term = -1  # the term in which this member, as the leader, last granted or renewed the lease
 
@@ -94,13 +94,14 @@ class Lessor:
         self._checkpoints = checkpoints
         self._leases: dict[int, Lease] = {}
         self.term = 0  # the term in which this member leads; 0 if it does not
-        self.ttls = Histogram(1, 24)  # the TTLs of the granted leases
+        self.ttls = Histogram(first=1, buckets=24)  # the TTLs of the granted leases
         self.revoked = self.renewed = 0
-        self._clear(0.0)
+        self._reset_timing(now=0.0)
 
-    def _clear(self, now: float) -> None:
-        self._floor = now + self._extend
-        self._slots: dict[int, list[Lease]] = {}
+    def _reset_timing(self, now: float) -> None:
+        """Initialise everything that only a leader tracks."""
+        self._floor = now + self._extend  # the time from which the TTLs of inherited leases count
+        self._slots: dict[int, list[Lease]] = {}  # the timer wheel, by slot number
         self._next_slot = int(now / SLOT_SECONDS)
         self._visits: Iterator[Lease] = iter(())  # the unchecked leases of the timer wheel's current slot
         self._due_slots: deque[list[Lease]] = deque()
@@ -148,7 +149,7 @@ class Lessor:
                     if term == self.term:
                         lease.term = term
                     self._place(lease, now)
-            elif id_ in self._leases:
+            elif id_ in self._leases:  # a checkpoint was written or cleared
                 lease = self._leases[id_]
                 # Pin the expiry before `remaining` changes, since a checkpoint must affect only the next leader.
                 lease.expiry = self._expiry(lease)
@@ -180,14 +181,14 @@ class Lessor:
         """Start tracking time as the leader of `term`. Every lease gets its full TTL, counted from `now`."""
         self.demote()
         self.term = term
-        self._clear(now)
+        self._reset_timing(now)
         self._due_slots.append(list(self._leases.values()))
 
     def demote(self) -> None:
         waiting = self._revoking
         self._revoking = {}
         self.term = 0
-        self._clear(0.0)
+        self._reset_timing(now=0.0)
         for outcomes in waiting.values():
             for outcome in outcomes:
                 outcome(LEADER_CHANGED)
@@ -242,7 +243,7 @@ class Lessor:
         proposal of that kind may be made now. `spared` returns the leases that must not be revoked yet.
         """
         if not self.term:
-            return Due([], [], False)
+            return Due(revokes=[], checkpoints=[], more=False)
 
         if now - self._last_tick > STALL_SECONDS:
             self.postpone(now)
@@ -256,16 +257,16 @@ class Lessor:
             self._next_slot += 1
 
         more = self._visit(now)
-        revokes = self._to_revoke(now, spared()) if revoke and self._expired else []
-        checkpoints = self._to_checkpoint(now) if checkpoint else []
+        revokes = self._take_revocations(now, spared()) if revoke and self._expired else []
+        checkpoints = self._take_checkpoints(now) if checkpoint else []
         return Due(revokes, checkpoints, more)
 
     def _place(self, lease: Lease, now: float, earliest: float = 0.0) -> None:
         """Put the lease into the timer wheel, in the slot for its next check."""
         expiry = self._expiry(lease)
         checkpoint_at = expiry - (lease.remaining or lease.ttl) + self._checkpoint_slack(lease)
-        at = min(expiry, now + REVISIT_SECONDS_MAX, checkpoint_at)
-        slot = max(int(max(at, earliest) / SLOT_SECONDS), self._next_slot)
+        check_at = min(expiry, now + REVISIT_SECONDS_MAX, checkpoint_at)
+        slot = max(int(max(check_at, earliest) / SLOT_SECONDS), self._next_slot)
         leases = self._slots.get(slot)
         if leases is None:
             self._slots[slot] = [lease]
@@ -290,35 +291,35 @@ class Lessor:
                 self._visits = iter(self._due_slots.popleft())
                 lease = next(self._visits, None)
             if self._leases.get(lease.id) is not lease:
-                continue
+                continue  # the lease has been revoked meanwhile
             left = self._expiry(lease) - now
             if left <= 0:
                 self._expired.append(lease)
             elif self._needs_checkpoint(lease, left):
                 self._due_checkpoints.append(lease)
-                self._place(lease, now, now + min(CHECKPOINT_RETRY_SECONDS, left))
+                self._place(lease, now, earliest=now + min(CHECKPOINT_RETRY_SECONDS, left))
             else:
                 self._place(lease, now)
         return True
 
-    def _to_revoke(self, now: float, spared: set[int]) -> list[int]:
+    def _take_revocations(self, now: float, spared: set[int]) -> list[int]:
         ids: list[int] = []
         while self._expired and self._allowance >= 1 and now >= self._not_before:
             lease = self._expired.popleft()
             if self._leases.get(lease.id) is not lease:
-                continue
+                continue  # the lease has been revoked meanwhile
             if self._expiry(lease) > now:  # the lease was renewed while it waited for revocation
                 self._place(lease, now)
                 continue
             if lease.id in spared:
-                self._place(lease, now, now + SLOT_SECONDS)
+                self._place(lease, now, earliest=now + SLOT_SECONDS)
                 continue
             self._revoking.setdefault(lease.id, [])
             self._allowance -= 1
             ids.append(lease.id)
         return ids
 
-    def _to_checkpoint(self, now: float) -> list[tuple[int, int]]:
+    def _take_checkpoints(self, now: float) -> list[tuple[int, int]]:
         checkpoints: list[tuple[int, int]] = []
         while self._due_checkpoints and len(checkpoints) < CHECKPOINTS_MAX and now >= self._not_before:
             lease = self._due_checkpoints.popleft()
@@ -344,4 +345,4 @@ class Lessor:
             else:
                 self._revoking[id_] = []
             if lease is not None:
-                self._place(lease, now, now + RETRY_SECONDS)
+                self._place(lease, now, earliest=now + RETRY_SECONDS)

@@ -166,9 +166,11 @@ class KvServer:
         self.hub = WatchHub(member.store, _watch_limits(config), self.header)
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
-        self._hard_commit = member.loaded.hard_state.commit
+        self._commit_at_start = member.loaded.hard_state.commit
+        self._timeout_advice = TimeoutAdvice(config.election_timeout)
         self.leader_calls = self._peer_calls() if make_leader_calls is None else make_leader_calls(self)
 
+        # Each `_make_` method creates a group of components as attributes. Later groups use the earlier ones.
         self._make_membership(member, runtime)
         self._make_maintenance(member)
         self.leases = Leases(self, self.leader_calls)
@@ -246,10 +248,10 @@ class KvServer:
             linger=BatchLinger(later, self._wake_node),
             round_trip=lambda: self.node.round_trip,
         )
-        if bootstraps_with_features and not self.store.seen:
+        if bootstraps_with_features and not self.store.seen:  # no request has been applied yet
             batcher.first_request = self.features.first_request
         self._rollback = RollbackGuard(self, self.peers, self.identity)
-        if self.identity.boot > 1:
+        if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
             batcher.may_begin = self._rollback.may_propose
         return batcher
 
@@ -331,9 +333,9 @@ class KvServer:
 
         Each proposal's `done` is called exactly once, on the loop, and possibly before this method returns.
         """
-        if not self.features.has_level:
+        if not self.features.has_level:  # the cluster is below the newest feature level
             proposals = self.features.hold_back(proposals)
-        if self.reserve.is_near:
+        if self.reserve.is_near:  # the store may soon be nearly full
             proposals = self.reserve.admit(proposals)
         if self._batcher.add(proposals, self.now()):
             self.node.wake()
@@ -376,7 +378,7 @@ class KvServer:
         return not self.published.is_set() and self.peers.own is None
 
     async def move_leader(self, to: int) -> None:
-        """Hand leadership to member `to`. Raises KvError."""
+        """Hand leadership to member `to` for an operator, and suspend the leader priorities. Raises KvError."""
         if not self.leads:
             raise NOT_LEADER.fresh()
         if to == self.member_id:
@@ -389,7 +391,7 @@ class KvServer:
         if self.leader_id != to:
             raise LEADER_CHANGED.fresh()
         self.peers.chosen_term = self.node.term
-        await self.peers.exchange(to)  # the operator may stop this member next
+        await self.peers.exchange(to)  # pass `chosen_term` on now, since the operator may stop this member next
 
     # Starting and stopping
 
@@ -401,10 +403,9 @@ class KvServer:
         await self.node.start()
         self.reads.start()
         self._start_background_work()
-        self._timeout_advice = TimeoutAdvice(self.config.election_timeout)
         self._on_timer()
 
-        await self.node.wait_applied(self._hard_commit)
+        await self.node.wait_applied(self._commit_at_start)
         self.auth.forget()  # invalidate all tokens, including those that the log replay has reissued
         await self.corruption.start(self._spawn)
         self._spawn(self._publish())
@@ -516,12 +517,13 @@ class KvServer:
                 log.info("waiting for a quorum, or to catch up with it", reason=error.message)
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
         self.clocks.saw_fresh_entry()
-        self._batcher.first_request = None
+        self._batcher.first_request = None  # the cluster's first entry, which sets its feature level, exists now
         self.published.set()
 
     # ApplySinks: called by the applier
 
     def members(self) -> None:
+        """Refresh the components that cache the cluster's own rows, such as its members, version and alarms."""
         self.peers.refresh()
         self.clocks.refresh()
         self.versions.refresh()
@@ -550,7 +552,8 @@ class KvServer:
     def _swapped(self) -> None:
         """Refresh after a snapshot has replaced the state, and fail our requests whose entries it skipped."""
         self.members()
-        self._batcher.jumped(self.store.seen.get(self.member_id, (0, 0)))
+        last_own_request = self.store.seen.get(self.member_id, (0, 0))  # its (boot, sequence)
+        self._batcher.jumped(last_own_request)
         self._batcher.applied(self.store.applied_term)
 
     # Called by the node
@@ -560,8 +563,8 @@ class KvServer:
         was_stalled = self._is_stalled
         self._is_stalled = fitness.condition is Condition.STALLED
         if self._is_stalled and not was_stalled and self.published.is_set():
-            self._batcher.expire(math.inf)
-            self.reads.expire(math.inf)
+            self._batcher.expire(now=math.inf)
+            self.reads.expire(now=math.inf)
 
     def _changed(self, status: Status) -> None:
         self.raft_term = status.term
@@ -596,7 +599,8 @@ class KvServer:
     def _timeout_error(self, since: float) -> KvError:
         """Return the etcd error for the most likely cause of a request's timeout. `since` is its arrival time."""
         election_seconds = 2 * self.config.election_timeout / 1000
-        if self._leader_since - election_seconds < since < self._leader_since:
+        arrived_during_election = self._leader_since - election_seconds < since < self._leader_since
+        if arrived_during_election:
             return TIMEOUT_LEADER_FAIL
         connected = self.transport.connected()
         if self.leads:

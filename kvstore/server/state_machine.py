@@ -52,10 +52,10 @@ class Housekeeper:
         self._sweeper = LeaseSweeper(store)
         self._entries_max = entries_max
         self._bytes_max = bytes_max
-        self._bytes_due = bytes_max
+        self._bytes_due = bytes_max  # the limit for the next flush, which `stagger` changes once
         self._entries = 0  # entries applied since the last flush began
         self._bytes = 0
-        self._seconds = 0.0
+        self._seconds = 0.0  # the time that applying those entries took
         self._flush_due = asyncio.Event()
         self.compacted_at = 0.0  # the Unix time when the last compaction ended, or 0; for /metrics
         self._deletion_due = asyncio.Event()  # set while unreachable rows wait for the background deletion
@@ -68,7 +68,7 @@ class Housekeeper:
         disks.
         """
         rank = len([other for other in members if other < member_id])
-        if rank:
+        if rank:  # the first member keeps the usual limit; the others take fractions of the store's write buffer
             self._bytes_due = BUFFER_BYTES * rank // len(members)
 
     def visible(self) -> None:

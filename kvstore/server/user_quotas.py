@@ -69,13 +69,14 @@ class UserQuotas:
         """`leases` returns the number of leases, and `now` monotonic seconds."""
         self._table = store.quotas
         self._auth = auth
-        self._leases = leases
+        self._count_leases = leases
         self._now = now
         self._log_at = 0.0
         self.rate_limited: Counter[str] = Counter()  # refused calls by user; "" for callers without one
-        self._watches: dict[Owner, dict[int, Sized]] = {}  # the watches of each watch stream, by the stream's id
-        self._owners: dict[int, Owner] = {}
-        self._streams: Counter[Owner] = Counter()
+        # A watch stream is represented by its live collection of watches, and identified by `id()` of that collection.
+        self._watches: dict[Owner, dict[int, Sized]] = {}
+        self._owners: dict[int, Owner] = {}  # by the same id
+        self._streams: Counter[Owner] = Counter()  # the number of other open streams
         self._slots: dict[str, Slots] = {}  # by method
 
     def guard(self, rules: Rules) -> None:
@@ -106,17 +107,17 @@ class UserQuotas:
         limit = self._rate(sender)
         if limit is None:
             return None
-        return Limit(limit.client, limit.per_second + MESSAGES_PER_SECOND + RENEWALS_PER_SECOND * self._leases())
+        return Limit(limit.client, limit.per_second + MESSAGES_PER_SECOND + RENEWALS_PER_SECOND * self._count_leases())
 
     def _rate(self, sender: Sender) -> Limit | None:
-        user = _user(self._auth, sender)
+        user = _user_of(self._auth, sender)
         quota = self.quota_of(user)
         if quota is None or not quota.max_requests_per_second:
             return None
-        return Limit(_client(user, sender), quota.max_requests_per_second)
+        return Limit(_client_name(user, sender), quota.max_requests_per_second)
 
     def refused(self, sender: Sender) -> None:
-        user = _user(self._auth, sender)
+        user = _user_of(self._auth, sender)
         self.rate_limited[user] += 1
         if self._now() >= self._log_at:
             self._log_at = self._now() + LOG_SECONDS
@@ -129,10 +130,10 @@ class UserQuotas:
 
     @contextmanager
     def _counted(self, method: str, sender: Sender) -> Iterator[None]:
-        user = _user(self._auth, sender)
-        owner = _owner(user, sender)
+        user = _user_of(self._auth, sender)
+        owner = _owner_of(user, sender)
         self._check_room(owner, sender)
-        with self._slot(method, _client(user, sender)):
+        with self._slot(method, _client_name(user, sender)):
             self._streams[owner] += 1
             try:
                 yield
@@ -151,13 +152,16 @@ class UserQuotas:
         return self._slots[method].take(client)
 
     def _check_room(self, owner: Owner, sender: Sender) -> None:
+        """Raise KvError if the owner may not open another watch or stream. A `max_watches` of 0 means no limit."""
         if not self._table.users:
             return
         quota = self.quota_of(owner.user)
         if quota is None or quota.max_watches <= 0:
             return
         if self._open_count(owner) >= quota.max_watches:
-            raise quota_exceeded(f"{_client(owner.user, sender)} may have {quota.max_watches} open watches and streams")
+            raise quota_exceeded(
+                f"{_client_name(owner.user, sender)} may have {quota.max_watches} open watches and streams"
+            )
 
     def _open_count(self, owner: Owner) -> int:
         watch_streams = self._watches.get(owner, {}).values()
@@ -167,7 +171,7 @@ class UserQuotas:
         """Check the watch quota before a stream adds a watch, and start counting its `watches`. Raises KvError."""
         owner = self._owners.get(id(watches))
         if owner is None or owner.user != user:  # the user changes when authentication is switched on or off
-            owner = _owner(user, sender)
+            owner = _owner_of(user, sender)
             self.forget_watches(watches)
             self._owners[id(watches)] = owner
             self._watches.setdefault(owner, {})[id(watches)] = watches
@@ -192,6 +196,7 @@ class UserQuotas:
             quota = self.quota_of(owner.user)
             if quota is not None:
                 report = reports[quota.user]
+                # The default quota applies to many owners separately, so report the one that is closest to the limit.
                 report.watches = max(report.watches, self._open_count(owner))
 
         for user, count in self.rate_limited.items():
@@ -203,19 +208,20 @@ class UserQuotas:
 
 def client_of(auth: Auth, sender: Sender) -> str:
     """Return the name under which `Slots` counts a caller's streams: its user, or else its connection."""
-    return _client(_user(auth, sender), sender)
+    return _client_name(_user_of(auth, sender), sender)
 
 
-def _user(auth: Auth, sender: Sender) -> str:
+def _user_of(auth: Auth, sender: Sender) -> str:
+    """Return the caller's user, or "" if it has none or its credentials are invalid."""
     try:
         return auth.identify(sender).user
     except KvError:
         return ""
 
 
-def _owner(user: str, sender: Sender) -> Owner:
+def _owner_of(user: str, sender: Sender) -> Owner:
     return Owner(user, connection="" if user else sender.peer)
 
 
-def _client(user: str, sender: Sender) -> str:
+def _client_name(user: str, sender: Sender) -> str:
     return f'user "{user}"' if user else f"the connection from {sender.peer}"

@@ -31,17 +31,17 @@ _WHOLE_PREFIX: Final = {
 class Access(NamedTuple):
     """An access to the keys [low, high). If `high` is None, the range has no end."""
 
-    kind: str
+    kind: str  # as in the audit rules, such as "read" or "write"
     low: bytes
     high: bytes | None
 
 
 def no_key(kind: str) -> Access:
-    return Access(kind, b"", b"")
+    return Access(kind, low=b"", high=b"")
 
 
 def any_key(kind: str) -> Access:
-    return Access(kind, b"", None)
+    return Access(kind, low=b"", high=None)
 
 
 def queue_access(kind: str, queue: str) -> Access:
@@ -54,7 +54,7 @@ def accesses_of(message: Any, kind: str, sources: Mapping[str, Subscription]) ->
         yield _key_access(kind, SUBSCRIPTION_KEYS + message.name.encode())
         if message.key or message.pattern:
             yield from subscribed_keys(message)
-        else:
+        else:  # the request only names the subscription, so its stored definition has the keys
             yield from subscribed_keys(sources.get(SUBSCRIPTION_QUEUE + message.name))
         return
 
@@ -77,12 +77,13 @@ def subscribed_keys(source: Subscription | None) -> Iterator[Access]:
 
 
 def _named_keys(message: Any, kind: str) -> Iterator[Access]:
+    """Yield the accesses for the fields `key` and `range_end`, or for the `name` of a lock or an election."""
     key = getattr(message, "key", None) or getattr(message, "name", None)
     end = getattr(message, "range_end", b"")
-    if not isinstance(key, bytes):
+    if not isinstance(key, bytes):  # the key is missing or empty; a `name` that is text names no key
         if not end:
             return
-        key = b""
+        key = b""  # a range from the very first key
     elif not hasattr(message, "key"):  # the name of a lock or an election stands for the keys under it
         key += b"/"
         end = _prefix_end(key)
@@ -94,6 +95,7 @@ def _named_keys(message: Any, kind: str) -> Iterator[Access]:
 
 
 def _implied_by_type(message: Any, kind: str) -> Iterator[Access]:
+    """Yield the accesses of the requests that name their keys or queues in other fields, or not at all."""
     match message.DESCRIPTOR.name:
         case "PutManyRequest":
             for key in message.keys[:MESSAGES_MAX]:
@@ -124,6 +126,7 @@ def _named_queues(message: Any, kind: str) -> Iterator[Access]:
 
 
 def _key_access(kind: str, key: bytes, range_end: bytes = b"") -> Access:
+    """Return the access to one key, or to a range if etcd's `range_end` is given."""
     return Access(kind, *range_bounds(key, range_end))
 
 
@@ -132,4 +135,5 @@ def _prefix_access(kind: str, prefix: bytes) -> Access:
 
 
 def _prefix_end(prefix: bytes) -> bytes:
+    """Return the first key after all keys with this prefix: b"a/" gives b"a0"."""
     return prefix[:-1] + bytes([prefix[-1] + 1])

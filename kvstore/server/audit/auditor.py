@@ -1,6 +1,6 @@
 """Makes an audit event of each request. Every transport passes a method's Gate (rpc/server/gate.py), which calls this.
 
-While the stream is off, only administrative methods are audited.
+The *stream* is the file of --audit-log. While it is off, only administrative methods are audited.
 """
 
 import asyncio
@@ -47,6 +47,7 @@ class Auditor:
                 for _ in range(ABANDONED_SECONDS):
                     await asyncio.sleep(1)
                     events.flush()  # even an idle stream must report the events that it has dropped
+                # These were cancelled a whole round ago. Ending an event that has ended meanwhile has no effect.
                 for event in abandoned:
                     event.end(REQUEST_CANCELED)
                 abandoned = {event for event in events.open if isinstance(event, AuditedCall) and event.cancelled}
@@ -63,10 +64,12 @@ class MethodAuditor:
     def __init__(self, events: Events, policy: MethodPolicy) -> None:
         self._events = events
         self._policy = policy
+        # Without the stream, a method of tasks matters only if it starts a backup, which is administrative.
         self._audits_only_backups = events.stream is None and policy.kind != "admin"
 
     def calls(self, calls: list[Call]) -> list[Call]:
         """Return wrappers of the calls, without those that are refused because they cannot be logged."""
+        # Searching the encoded requests for the queue's name is cheaper than decoding them.
         if self._audits_only_backups and not any(_BACKUP_QUEUE in call.request for call in calls):
             return calls
 

@@ -21,7 +21,7 @@ from kvstore.server.audit.accesses import MESSAGES_MAX, Access, accesses_of, no_
 TEXT_MAX: Final = 1024  # bytes of a key, or characters of a name
 
 # The methods that only read, by service.
-_READS: Final = {
+_READ_METHODS: Final = {
     "KV": "Range RangeStream",
     "Keys": "TimeToLive FindTtl Topics Leases",
     "Watch": "Watch",
@@ -34,21 +34,28 @@ _READS: Final = {
     "Maintenance": "Hash HashKV",
     "Peers": "Check Access",
 }
-_STATUS: Final = ("AuthStatus", "MemberList", "Maintenance/Status", "Peers/List", "Peers/Features", "Peers/Time")
+_STATUS_METHODS: Final = (
+    "AuthStatus",
+    "MemberList",
+    "Maintenance/Status",
+    "Peers/List",
+    "Peers/Features",
+    "Peers/Time",
+)
 _DATA_SERVICES: Final = ("KV", "Keys", "Lease", "Lock", "Election", "Tasks")
 
 # The only fields of type string or bytes that are shown.
-_TEXTS: Final = frozenset(
+_SHOWN_TEXT_FIELDS: Final = frozenset(
     (
         *("key", "keys", "range_end", "prefix", "name", "names", "id", "queue", "queues", "group", "topic", "owner"),
         *("pattern", "user", "role", "peerURLs", "peer_urls", "version"),
     )
 )
 # These fields are never shown, whatever their type.
-_HIDDEN: Final = frozenset(
+_HIDDEN_FIELDS: Final = frozenset(
     ("token", "by", "minimum", "maximum", "headers", "trace_context", "checkpoint", "beats", "starting", "stalled")
 )
-_HEXADECIMAL: Final = frozenset(("ID", "memberID", "targetID", "member", "lease", "worker"))  # as kvctl prints them
+_HEX_FIELDS: Final = frozenset(("ID", "memberID", "targetID", "member", "lease", "worker"))  # as kvctl prints them
 _WITH_TASK_ID: Final = frozenset(
     (
         "SignalRequest",
@@ -65,12 +72,13 @@ _BACKUP_KEY: Final = QUEUE_KEYS + BACKUP_QUEUE.encode()
 
 def kind_of(method: str) -> str:
     """Return the kind of a method's requests. `Description.kind` refines it for a single request."""
-    service, _, name = method.rpartition(".")[2].partition("/")
+    _, _, unqualified = method.rpartition(".")  # "/etcdserverpb.KV/Range" gives "KV/Range"
+    service, _, name = unqualified.partition("/")
     if name == "Authenticate":
         return "login"
-    if method.startswith("/grpc.") or method.endswith(_STATUS):
+    if method.startswith("/grpc.") or method.endswith(_STATUS_METHODS):
         return "status"
-    if name in _READS.get(service, "").split():
+    if name in _READ_METHODS.get(service, "").split():
         return "read"
     return "write" if service in _DATA_SERVICES else "admin"
 
@@ -96,14 +104,19 @@ class Description:
         sources: Mapping[str, Subscription] | None = None,
         find_queue: Callable[[str, bool], str] | None = None,
     ) -> None:
-        """`sources` has the subscriptions by queue. `find_queue` gets a task's id, and whether that is exact."""
+        """Decode and describe a request. One that cannot be decoded has no fields.
+
+        kind: the kind of the method, which the request's content may change to "read" or "admin".
+        sources: the definitions of the subscriptions, by queue.
+        find_queue: returns the queue of a task, given its id and whether that is exactly the stored id.
+        """
         self._find_queue = find_queue
         self.kind = kind
         self._sources = sources or {}
         self.fields: dict[str, Any] = {}
         self.ranges: list[Access] = []
         self.is_truncated = False
-        self._messages = 0
+        self._message_count = 0
 
         if message_type is None or kind == "login":  # the name in a login may be a mistyped password
             return
@@ -124,19 +137,19 @@ class Description:
         if name.endswith("TxnRequest"):
             return all(access.kind == "read" for access in self.ranges)
         if name == "HistoryBudgetRequest":
-            return not self.fields
-        return self.fields.get("action") == "GET"
+            return not self.fields  # a request that sets nothing queries the retention policy
+        return self.fields.get("action") == "GET"  # an AlarmRequest that lists the alarms
 
     def _describe(self, message: Any) -> dict[str, Any]:
         """Return the fields of a message that may be logged, and add its keys to `ranges`."""
-        self._messages += 1
+        self._message_count += 1
         shown: dict[str, Any] = {}
         for field, value in self._fields_of(message):
             if not _may_show(field):
                 continue
             if field.is_repeated:
                 items = self._truncate(value, MESSAGES_MAX)
-                shown[field.name] = [self._show(field, item) for item in items if self._has_room()]
+                shown[field.name] = [self._show(field, item) for item in items if self._admit_item()]
             elif isinstance(value, bytes) and not _is_utf8(value):
                 shown[f"{field.name}_base64"] = b64encode(self._truncate(value, TEXT_MAX)).decode()
             else:
@@ -148,6 +161,7 @@ class Description:
             shown["queue"] = queue
             self.ranges.append(queue_access(self.kind, queue))
         elif message.DESCRIPTOR.name == "SignalRequest":
+            # The run's queue is unknown, but the signal must keep its txn from counting as a read.
             self.ranges.append(no_key(self.kind))
         return shown
 
@@ -161,14 +175,16 @@ class Description:
         return fields
 
     def _queue_of_task(self, message: Any) -> str:
+        """Return the queue of the task that the message names by id, or "" if there is none or it is not looked up."""
         if self._find_queue is None or message.DESCRIPTOR.name not in _WITH_TASK_ID:
             return ""
-        is_from_worker = hasattr(message, "token")
+        is_from_worker = hasattr(message, "token")  # a worker sends its fencing token, and the id as it is stored
         is_exact = getattr(message, "is_exact", is_from_worker)
         return self._find_queue(message.id, is_exact)
 
-    def _has_room(self) -> bool:
-        if self._messages > MESSAGES_MAX:
+    def _admit_item(self) -> bool:
+        """Return whether another item of a list may be described. If not, mark the description as truncated."""
+        if self._message_count > MESSAGES_MAX:
             self.is_truncated = True
             return False
         return True
@@ -179,6 +195,7 @@ class Description:
         return value[:length_max]
 
     def _show(self, field: Any, value: Any) -> Any:
+        """Convert the value of a field to what the event's JSON has for it."""
         if field.message_type is not None:
             return self._describe(value)
         if isinstance(value, bytes):
@@ -187,7 +204,7 @@ class Description:
             return redact_urls(self._truncate(value, TEXT_MAX))
         if field.enum_type is not None and value in field.enum_type.values_by_number:
             return field.enum_type.values_by_number[value].name
-        return f"{value:x}" if field.name in _HEXADECIMAL else value
+        return f"{value:x}" if field.name in _HEX_FIELDS else value
 
     def _add_work(self, registration: Any) -> None:
         """A worker receives the payloads of its queues, and a consumer the values of its subscription's keys."""
@@ -206,10 +223,10 @@ class Description:
 
 
 def _may_show(field: Any) -> bool:
-    if field.name in _HIDDEN:
+    if field.name in _HIDDEN_FIELDS:
         return False
     if field.type in (FieldDescriptor.TYPE_STRING, FieldDescriptor.TYPE_BYTES):
-        return field.name in _TEXTS
+        return field.name in _SHOWN_TEXT_FIELDS
     return True
 
 

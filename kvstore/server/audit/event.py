@@ -2,6 +2,12 @@
 
 An event takes its caller when the request arrives, since the connection or the user may be gone by the response. The
 request is parsed only later, for many events at once.
+
+    Event()   the request arrives, and the event is in `Events.open`
+    end()     the response is known, and the event moves to `Events.ended`
+    line()    `Events.flush` turns the event into a line of JSON for the *stream*, the file of --audit-log
+
+If no rule can select a method's requests (`policy.may_log` is false), its events record nothing unless they are denied.
 """
 
 import asyncio
@@ -38,7 +44,13 @@ log = structlog.get_logger(__name__)
 FLUSH_SECONDS: Final = 0.1
 FLUSH_EVENTS: Final = 256  # describing this many events at once delays other requests by about a millisecond
 
-_HEADER_TAG: Final = b"\x0a"  # begins an encoded response that has a header
+NO_LINE: Final = ""  # in place of a line: the caller has nothing to add to the stream
+
+# Only the first bytes of a response are kept, so they are decoded by hand:
+#     _HEADER_TAG, the header's length (1 byte), the ResponseHeader, the other fields
+_HEADER_TAG: Final = b"\x0a"
+_LENGTH_OFFSET: Final = 1
+_HEADER_OFFSET: Final = 2
 _SUCCEEDED: Final = b"\x10\x01"  # follows the header in the response of a txn whose compares have held
 
 CANNOT_AUDIT: Final = KvError(
@@ -53,7 +65,7 @@ class Events:
     def __init__(self, server: "KvServer") -> None:
         self.server = server
         self.auth = server.auth
-        self.stream = STREAM.get()
+        self.stream = STREAM.get()  # None without --audit-log
         self.open: set[Event] = set()
         self.ended: list[Event] = []
 
@@ -100,40 +112,51 @@ class Event:
         "_error",
         "_events",
         "_forwarded_for",
-        "_had_auth",
         "_idempotency_key",
         "_peer",
         "_policy",
-        "_queues",
+        "_queue_cache",
         "_response_head",
         "_timestamp",
         "_user",
+        "_was_auth_on",
         "has_ended",
         "request",
     )
+
+    # Set by `_capture_caller`, which is skipped for speed unless the event may be logged.
+    _was_auth_on: bool
+    _user: str  # "" if the caller is unknown
+    _peer: str
+    _forwarded_for: str
+    _idempotency_key: str
+    # Set by `end`.
+    _error: KvError | None
+    _response_head: bytes  # the first bytes of the response
 
     def __init__(self, events: Events, policy: MethodPolicy, caller: Any, request: bytes, arrived_at: str) -> None:
         self._events = events
         self._policy = policy
         self._caller = caller
         self._timestamp = arrived_at
-        self._queues: dict[tuple[str, bool], str] | None = None  # the results of `_find_queue`
+        self._queue_cache: dict[tuple[str, bool], str] | None = None  # the results of `_find_queue`
         self.request = request
         self.has_ended = False
         if policy.may_log:
-            self._identify()
+            self._capture_caller()
             events.open.add(self)
 
     # The caller
 
-    def _identify(self) -> None:
-        self._had_auth = self._events.auth.is_on
-        self._user = self._find_user() if self._had_auth else ""
+    def _capture_caller(self) -> None:
+        self._was_auth_on = self._events.auth.is_on
+        self._user = self._find_user() if self._was_auth_on else ""
         self._peer = self._caller.peer
         self._forwarded_for = self._caller.text(FORWARDED_FOR)
         self._idempotency_key = self._caller.text(IDEMPOTENCY_KEY)
 
     def _find_user(self) -> str:
+        """Return the caller's name, or for a login the user that it names. Return "" if there is no such user."""
         if self._policy.kind != "login":
             return self._events.user_of(self._caller)
         try:
@@ -153,20 +176,25 @@ class Event:
         return Description(policy.request_type, self.request, policy.kind, sources, find_queue)
 
     def _find_queue(self, id_: str, is_exact: bool) -> str:
-        """Return the queue of a task that the request names, or "". The first queue that is found is kept."""
-        if self._queues is None:
-            self._queues = {}
-        if not self._queues.get((id_, is_exact)):
+        """Return the queue of a task that the request names, or "" if there is no such task.
+
+        A queue that was found is cached, because the request may delete its task. Unless `is_exact` is set, the id is
+        first resolved among the queues of the user.
+        """
+        if self._queue_cache is None:
+            self._queue_cache = {}
+        if not self._queue_cache.get((id_, is_exact)):
             store = self._events.server.store
             rows = TaskRows(store)
             stored_id = id_
             if not is_exact:
                 with suppress(KvError):
-                    stored_id = id_to_change(rows, store.auth, self._user, id_, False)
-            self._queues[id_, is_exact] = queue_of(rows, stored_id) or ""
-        return self._queues[id_, is_exact]
+                    stored_id = id_to_change(rows, store.auth, self._user, id_, must_be_unique=False)
+            self._queue_cache[id_, is_exact] = queue_of(rows, stored_id) or ""
+        return self._queue_cache[id_, is_exact]
 
     def _matches_rules(self, request: Description, *, is_denied: bool = False) -> bool:
+        """Whether the audit rules select any of the key ranges that the request reads or writes."""
         stream = self._events.stream
         if stream is None:
             return False
@@ -200,13 +228,13 @@ class Event:
     def started(self) -> None:
         """Log the start of a streamed response, which may go on for days."""
         if self._policy.may_log:
-            line = self._line({"outcome": "started"})
+            line = self._log_or_format({"outcome": "started"})
             if line and self._events.stream is not None:
                 self._events.stream.add([line])
         self._timestamp = ""  # the second line gets the time at which the response ends
 
     def end(self, error: KvError | None, response: bytes = b"", *, is_logged: bool = True) -> None:
-        """Record the outcome of the request. Only the first call has an effect."""
+        """Record the outcome of the request, and schedule its line. Only the first call has an effect."""
         if self.has_ended:
             return
         self.has_ended = True
@@ -215,13 +243,13 @@ class Event:
         if self._policy.may_log:
             events.open.discard(self)
             # The token may have been issued by a log entry that this member had not applied when the request came.
-            lacks_user = self._had_auth and not self._user
+            lacks_user = self._was_auth_on and not self._user
             if lacks_user and error not in (REQUEST_CANCELED, errors.STOPPED):
                 self._user = self._find_user()
         elif error is not None and is_denial(error):
-            self._identify()
+            self._capture_caller()
         else:
-            return
+            return  # of this method, only denials can be logged
         if not is_logged:
             return
 
@@ -231,33 +259,33 @@ class Event:
         is_urgent = self._policy.is_urgent or events.stream is None
         if is_urgent or len(events.ended) >= FLUSH_EVENTS:
             events.flush()
-        elif len(events.ended) == 1:
+        elif len(events.ended) == 1:  # the first event since the last flush starts the timer
             asyncio.get_running_loop().call_later(FLUSH_SECONDS, events.flush)
 
     # The line
 
     def line(self) -> str:
-        """Return the event's line for the stream, or "" if it has none."""
+        """Return the ended event's line for the stream, or NO_LINE. An administrative event is logged at once."""
         policy = self._policy
         if self._error is not None:
-            return self._line(outcome_of(self._error, policy.kind))
+            return self._log_or_format(outcome_of(self._error, policy.kind))
 
         head = self._response_head
-        revision = 0
+        revision = 0  # stays 0 if the response has no header
         header_end = 0
         if head.startswith(_HEADER_TAG):
-            header_end = 2 + head[1]  # the tag is followed by the header's length
+            header_end = _HEADER_OFFSET + head[_LENGTH_OFFSET]
         try:
-            revision = ResponseHeader.FromString(head[2:header_end]).revision
-        except DecodeError:
+            revision = ResponseHeader.FromString(head[_HEADER_OFFSET:header_end]).revision
+        except DecodeError:  # the first field of this response is not a header
             header_end = 0
 
         if policy.logs_every_put:
             line = self._line_of_put(revision)
-            if line:
+            if line is not None:
                 return line
         if policy.action.endswith("/PutMany"):  # each of its puts is an event of its own
-            return ""
+            return NO_LINE
 
         result: dict[str, Any] = {"outcome": "ok"}
         if revision:
@@ -266,16 +294,16 @@ class Event:
             result["succeeded"] = head.startswith(_SUCCEEDED, header_end)
         elif policy.action.endswith("/CompleteMany"):
             result |= outcome_of_attempts(head)
-        return self._line(result)
+        return self._log_or_format(result)
 
-    def _line_of_put(self, revision: int) -> str:
-        """Return what `_line` would for a plain put, but faster. Return "" for any other put."""
+    def _line_of_put(self, revision: int) -> str | None:
+        """A fast path that formats a plain put as `_log_or_format` would. Returns None for any other put."""
         put = PutRequest.FromString(self.request)
         if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease:
-            return ""
+            return None
         key = put.key
         if len(key) > TEXT_MAX or not key.isascii():
-            return ""
+            return None
 
         stream = self._events.stream
         assert stream is not None
@@ -287,14 +315,18 @@ class Event:
             f'"request":{{"key":{quoted(key.decode())}}},"outcome":"ok","revision":{revision}}}'
         )
 
-    def _line(self, result: dict[str, Any]) -> str:
-        """Return the line with this outcome, or "" if no rule selects it. An administrative event is logged here."""
+    def _log_or_format(self, result: dict[str, Any]) -> str:
+        """Return the event's line with the fields of `result`, or NO_LINE if no rule selects the event.
+
+        An administrative event gives NO_LINE too, because it is written here, to the member's log and to the stream.
+        """
         request = self.describe()
+        # The method may write, but this request (a txn, for example) only reads, so its outcome is not in doubt.
         if request.kind == "read" and result["outcome"] == "unknown":
             result = outcome_of(self._error, "read")
         is_denied = result["outcome"] == "denied"
         if request.kind != "admin" and not self._matches_rules(request, is_denied=is_denied):
-            return ""
+            return NO_LINE
 
         fields = _caller_fields(self._user, self._peer, self._forwarded_for)
         if self._idempotency_key:
@@ -305,20 +337,22 @@ class Event:
         fields |= result
         if request.kind == "admin":
             record(self._policy.action, **fields)
-            return ""
+            return NO_LINE
 
         stream = self._events.stream
         assert stream is not None
         event = {"kind": request.kind, "action": self._policy.action, **fields}
-        if request.kind == "login" and stream.is_refusing:  # logins are still served, so that root can get in
+        # Logins are served even while the stream fails, so that root can get in. The member's log records them then.
+        if request.kind == "login" and stream.is_refusing:
             member_log.info("audit", **event)
+        # `started` has cleared the timestamp of a streamed response.
         return stream.line(self._timestamp or timestamp(), event)
 
 
 def _caller_fields(user: str, peer: str, forwarded_for: str) -> dict[str, Any]:
     fields = {"user": user[:TEXT_MAX], "address": address_of(peer)}
     if forwarded_for:
-        fields["forwarded_for"] = forwarded_for[-TEXT_MAX:]  # a proxy appends what it has seen
+        fields["forwarded_for"] = forwarded_for[-TEXT_MAX:]  # keep the end, which the nearest proxy has written
     return fields
 
 
@@ -326,4 +360,4 @@ def _caller_fields(user: str, peer: str, forwarded_for: str) -> dict[str, Any]:
 def _encode_origin(member: str, action: str, user: str, peer: str, forwarded_for: str) -> str:
     """Encode the fields that all puts of one caller share, as JSON without the braces."""
     fields = {"member": member, "kind": "write", "action": action, **_caller_fields(user, peer, forwarded_for)}
-    return encode(fields)[1:-1]
+    return encode(fields).removeprefix("{").removesuffix("}")

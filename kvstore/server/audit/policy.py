@@ -11,8 +11,10 @@ HEAD_BYTES: Final = 64  # enough for a response's header and a transaction's `su
 
 # A request of these methods is administrative if it names the queue of backup jobs.
 STARTS_BACKUPS: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
+# These methods name a task by its id, and their events always show its queue.
 NAMES_TASK: Final = tuple(f"/kvstore.v1.Tasks/{name}" for name in ("Cancel", "Retry", "Get", "Journal"))
-# These end attempts or carry signals. They are frequent, so their tasks are looked up only if a rule names a queue.
+# These methods name tasks when they end attempts or carry signals. They are frequent, so their tasks are looked up only
+# if a rule selects queues.
 MAY_NAME_TASKS: Final = tuple(
     f"/kvstore.v1.{name}" for name in ("Tasks/Complete", "Tasks/CompleteMany", "Tasks/Fail", "Tasks/Submit", "Keys/Txn")
 )
@@ -22,12 +24,12 @@ MAY_NAME_TASKS: Final = tuple(
 class MethodPolicy:
     def __init__(self, path: str, rules: Sequence[AuditRule]) -> None:
         self.action = path.removeprefix("/")
-        self.kind = kind_of(path)
+        self.kind = kind_of(path)  # "read", "write", "admin", "login" or "status"
         self.request_type = request_type(path)
         # If this is false, only a denial can be logged.
         self.may_log = may_be_administrative(path) or _logs_kind(rules, self.kind)
-        self.names_task = _looks_up_tasks(path, rules)
-        # A worker's event is described at once, while its subscriptions have the keys that it receives.
+        self.names_task = _looks_up_tasks(path, rules)  # whether events look up the queues of their tasks
+        # Urgent events are written at once. That of a worker lists the keys of its subscriptions, which may change.
         self.is_urgent = self.kind == "admin" or path == "/kvstore.v1.Tasks/Work"
         # How much of a response is kept, or None for all of it.
         self.head_bytes = None if path.endswith("/CompleteMany") else HEAD_BYTES
@@ -46,6 +48,7 @@ def _logs_kind(rules: Sequence[AuditRule], kind: str) -> bool:
 
 
 def _logs_all_writes(rules: Sequence[AuditRule]) -> bool:
+    """Whether the first rule about writes logs them for all users and keys, so that no later rule matters."""
     for rule in rules:
         if "write" in rule.kinds:
             is_selective = rule.users or rule.prefixes
@@ -62,4 +65,5 @@ def _looks_up_tasks(path: str, rules: Sequence[AuditRule]) -> bool:
 
 
 def _covers_queues(prefix: bytes) -> bool:
+    """Whether a rule's prefix overlaps the keys that stand for queues and subscriptions."""
     return any(prefix.startswith(keys) or keys.startswith(prefix) for keys in (QUEUE_KEYS, SUBSCRIPTION_KEYS))

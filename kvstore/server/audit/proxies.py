@@ -14,13 +14,15 @@ from kvstore.server.audit.outcomes import is_denial
 from kvstore.server.audit.policy import HEAD_BYTES, MethodPolicy
 
 SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
+_HEAD_PARTS: Final = 4  # an event needs only the head of a response, which is within this many parts
+_HEARTBEAT: Final = [b""]  # one empty message
 
 
 class _Proxy:
     """Implements `Rpc` by passing everything on to `_caller`."""
 
     __slots__ = ()
-    _caller: Any
+    _caller: Any  # the wrapped call or stream
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
@@ -56,11 +58,11 @@ class AuditedCall(Event, _Proxy):
         return self._caller.cancelled  # type: ignore[no-any-return]
 
     def reply(self, response: bytes) -> None:
-        self.end(None, response)
+        self.end(error=None, response=response)
         self._caller.reply(response)
 
     def reply_in_parts(self, parts: list[bytes]) -> None:
-        self.end(None, b"".join([part[:HEAD_BYTES] for part in parts[:4]]))
+        self.end(error=None, response=b"".join([part[:HEAD_BYTES] for part in parts[:_HEAD_PARTS]]))
         self._caller.reply_in_parts(parts)
 
     def fail(self, error: KvError) -> None:
@@ -72,10 +74,11 @@ class AuditedCall(Event, _Proxy):
 class AuditedStream(_Proxy):
     """Stands between a stream and its handler, and implements both `Stream` and `StreamHandler`.
 
-    Each new watch is an event. On other streams, such as those of keep-alives, only the first of equal requests is.
+    Each new watch is an event. On other streams, such as those of keep-alives, only the first request for each lease
+    or set of queues is an event.
     """
 
-    handler: StreamHandler
+    handler: StreamHandler  # set by `MethodAuditor.open`, since the handler is created with this object
     opened_by = ""  # the user, for the time when the token is no longer valid
 
     def __init__(self, events: Events, policy: MethodPolicy, stream: Stream) -> None:
@@ -83,7 +86,7 @@ class AuditedStream(_Proxy):
         self._policy = policy
         self._caller = stream
         self._is_watch = policy.action == "etcdserverpb.Watch/Watch"
-        self._seen: set[int] = set()
+        self._seen_subjects: set[int] = set()
         self._waiting: list[Event] = []  # the requests that have had no response
         self._last_request = b""  # the last request that was an event
         self.opened_by = events.user_of(stream)
@@ -95,7 +98,7 @@ class AuditedStream(_Proxy):
     def received(self, messages: list[bytes]) -> None:
         try:
             for message in messages:
-                if self._is_new(message):
+                if self._note_request(message):
                     self._last_request = message
                     self._waiting.append(self._events.begin(self._policy, self, message))
                 if self._is_watch:  # the handler responds at once, so each response belongs to the one waiting request
@@ -108,31 +111,32 @@ class AuditedStream(_Proxy):
         elif not self._is_watch:
             self.handler.received(messages)
 
-    def _is_new(self, message: bytes) -> bool:
-        """Whether this request is an event."""
+    def _note_request(self, message: bytes) -> bool:
+        """Remember what the request is about, and return whether it gets an event."""
         fields = Description(self._policy.request_type, message, self._policy.kind).fields
         if self._is_watch:
             return "create_request" in fields
-        if fields.get("is_beat"):
+        if fields.get("is_beat"):  # a worker's heartbeat
             return False
 
-        if len(self._seen) >= SEEN_MAX:
-            self._seen.clear()
+        if len(self._seen_subjects) >= SEEN_MAX:
+            self._seen_subjects.clear()
         subject = hash(repr([fields.get("ID"), fields.get("queues")]))  # a lease, or a worker's queues
-        is_new = subject not in self._seen
-        self._seen.add(subject)
+        is_new = subject not in self._seen_subjects
+        self._seen_subjects.add(subject)
         return is_new
 
     def send(self, messages: list[bytes]) -> None:
-        if self._waiting and messages != [b""]:  # a heartbeat is no response
-            self._end(_watch_error(messages[0]) if self._is_watch else None)
+        if self._waiting and messages != _HEARTBEAT:  # a heartbeat is no response
+            self._end_waiting_events(_watch_error(messages[0]) if self._is_watch else None)
         self._caller.send(messages)
 
     def close(self, error: KvError | None = None) -> None:
+        # A denial needs an event. If no request is waiting, the last one is logged again, this time as denied.
         if not self._waiting and self._is_revocation(error):
             with suppress(KvError):
                 self._waiting.append(self._events.begin(self._policy, self, self._last_request))
-        self._end(error)
+        self._end_waiting_events(error)
         self._caller.close(error)
 
     def _is_revocation(self, error: KvError | None) -> bool:
@@ -142,10 +146,10 @@ class AuditedStream(_Proxy):
         # A token that runs out on an open stream is routine: the client opens another stream with a new token.
         has_run_out = error in (errors.TOKEN_EXPIRED, errors.INVALID_AUTH_TOKEN)
         if has_run_out and self._last_request:
-            return self.opened_by not in self._events.auth.table.users
+            return self.opened_by not in self._events.auth.table.users  # unless the user has been deleted
         return True
 
-    def _end(self, error: KvError | None) -> None:
+    def _end_waiting_events(self, error: KvError | None) -> None:
         waiting = self._waiting
         self._waiting = []
         for event in waiting:
@@ -161,7 +165,7 @@ class AuditedStream(_Proxy):
         self.handler.half_closed()
 
     def closed(self) -> None:
-        self._end(REQUEST_CANCELED)
+        self._end_waiting_events(REQUEST_CANCELED)
         self.handler.closed()
 
 
@@ -170,6 +174,7 @@ def _watch_error(response: bytes) -> KvError | None:
     reason = WatchResponse.FromString(response).cancel_reason
     if not reason:
         return None
+    # For example: "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
     code_name, _, text = reason.removeprefix("rpc error: code = ").rpartition(" desc = ")
     for code in Code:
         if code.go_name == code_name:

@@ -24,7 +24,7 @@ from kvstore.settings.config import ServerConfig
 log = structlog.wrap_logger(logging.getLogger("kvstore.audit"))  # never stdout, even if structlog is not configured
 
 OFFLINE_FILE: Final = "audit-event.json"  # in the data directory: what an offline command has done to it
-OPEN_FILE: Final = "audit-open"  # in the data directory until all events are on the disk; it has the time of the start
+OPEN_FILE: Final = "audit-open"  # a marker in the data directory, with the time of the start; a clean stop deletes it
 
 # A context variable rather than a global, because one process may run several members.
 STREAM: Final[ContextVar[AuditStream | None]] = ContextVar("audit stream", default=None)
@@ -61,7 +61,7 @@ def _as_kv_error(error: BaseException) -> KvError:
 
 
 def address_of(peer: str) -> str:
-    """Convert gRPC's notation of an address to HOST:PORT."""
+    """Convert gRPC's notation of an address, such as "ipv4:10.0.0.1:2379", to HOST:PORT."""
     address = unquote(peer).removeprefix("ipv4:").removeprefix("ipv6:")
     if not peer.startswith("ipv6:"):
         return address
@@ -87,11 +87,12 @@ def record_offline(data_dir: Path, action: str, request: dict[str, Any]) -> None
 def report_gap(data_dir: Path) -> None:
     """Record that the previous run may have lost its last events, if it did not close its stream. Raises OSError.
 
-    Call this before serving, and only with the lock of the data directory, whose marker may be another process's.
+    This also writes the marker of the current run. Call it before serving, and only while holding the lock of the data
+    directory: without the lock, the marker could belong to a process that is still running.
     """
     stream = STREAM.get()
     marker = data_dir / OPEN_FILE
-    if stream is None or stream.marker is not None:
+    if stream is None or stream.marker is not None:  # the stream is off, or this run has its marker already
         return
     with suppress(FileNotFoundError):
         record("AuditGap", outcome="unknown", request={"previous_start": marker.read_text()})
@@ -108,6 +109,7 @@ async def audit_stream(config: ServerConfig) -> AsyncIterator[None]:
     if stream is not None:
         record("AuditStart", **operator())
 
+    # Log the event that `record_offline` may have left.
     offline = config.data_dir / OFFLINE_FILE
     with suppress(OSError, ValueError):  # opening the data directory reports why it cannot be used
         record(**json.loads(offline.read_text()))

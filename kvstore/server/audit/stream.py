@@ -23,6 +23,9 @@ log = structlog.get_logger(__name__)
 BUFFER_BYTES: Final = 32 << 20
 RETRY_SECONDS: Final = 0.1
 CLOSE_SECONDS: Final = 2.0
+_STDOUT_PATH: Final = "-"
+_STDOUT_DESCRIPTOR: Final = 1
+_NOT_OPEN: Final = -1  # in place of a file descriptor
 
 encode: Final = json.JSONEncoder(separators=(",", ":")).encode  # escapes everything but printable ASCII
 
@@ -49,9 +52,9 @@ class AuditStream:
         # Each of the two byte counts is changed by only one thread, so they need no lock.
         self._added_bytes = self._written_bytes = 0
         self._offset = 0  # how much of the first chunk has been written
-        self._reported = 0  # the dropped lines that the stream has mentioned
+        self._reported_drops = 0  # the dropped lines that the stream has mentioned
 
-        self._file = -1
+        self._file = _NOT_OPEN
         try:
             self._open()
         except OSError as error:
@@ -78,22 +81,24 @@ class AuditStream:
 
     def add(self, lines: list[str]) -> None:
         """Queue lines for writing. Call it regularly, even without lines, so that it can report those it dropped."""
-        missing = self.dropped - self._reported
-        if missing and not self.is_failing:
-            self._reported = self.dropped
-            log.error("the audit stream has dropped events", count=missing)
-            self._queue([self.line(timestamp(), {"kind": "admin", "action": "AuditDropped", "count": missing})])
+        unreported_drops = self.dropped - self._reported_drops
+        if unreported_drops and not self.is_failing:
+            self._reported_drops = self.dropped
+            log.error("the audit stream has dropped events", count=unreported_drops)
+            self._queue(
+                [self.line(timestamp(), {"kind": "admin", "action": "AuditDropped", "count": unreported_drops})]
+            )
 
         if self._added_bytes - self._written_bytes < BUFFER_BYTES:
             self._queue(lines)
         elif lines:
-            if not missing:
+            if not unreported_drops:  # log only the first drop of a series
                 log.error("the audit stream is dropping events", reason=self._error or "its reader is too slow")
             self.dropped += len(lines)
 
     def _queue(self, lines: list[str]) -> None:
         if lines:
-            chunk = "\n".join([*lines, ""]).encode()
+            chunk = ("\n".join(lines) + "\n").encode()
             self._added_bytes += len(chunk)
             self._chunks.append(chunk)
             self._wakeup.set()
@@ -104,7 +109,7 @@ class AuditStream:
         self._wakeup.set()
         self._thread.join(CLOSE_SECONDS)
         unwritten = sum(chunk.count(b"\n") for chunk in self._chunks.copy())
-        lost = self.dropped - self._reported + unwritten
+        lost = self.dropped - self._reported_drops + unwritten
         if lost:
             log.error("the audit stream has dropped events", count=lost)
 
@@ -115,7 +120,7 @@ class AuditStream:
         while not is_last:
             self._wakeup.wait(RETRY_SECONDS if self._error else None)
             self._wakeup.clear()
-            is_last = self._is_closing
+            is_last = self._is_closing  # read before writing, so that all lines from before `close` are written
             try:
                 while self._chunks:
                     self._write(self._chunks[0])
@@ -123,20 +128,20 @@ class AuditStream:
                 if not self._error:
                     log.error("cannot write the audit stream", reason=error.strerror)
                 self._error = error.strerror or "unknown error"
-        if self._file >= 0:
+        if self._file != _NOT_OPEN:
             self._close_file()
 
     def _close_file(self) -> None:
         with suppress(OSError):  # the marker then stays, and the next start reports a gap
             if stat.S_ISREG(os.fstat(self._file).st_mode):
                 os.fsync(self._file)
-            is_complete = not self._chunks and self.dropped == self._reported
+            is_complete = not self._chunks and self.dropped == self._reported_drops
             if is_complete and self.marker is not None:
                 self.marker.unlink()
         os.close(self._file)
 
     def _write(self, chunk: bytes) -> None:
-        if self._is_replaced():
+        if self._needs_opening():
             self._open()
             self._offset = chunk.rfind(b"\n", 0, self._offset) + 1  # repeat a line that the old file has only in part
         while self._offset < len(chunk):
@@ -148,11 +153,11 @@ class AuditStream:
         self._written_bytes += len(chunk)
         self.written += chunk.count(b"\n")
 
-    def _is_replaced(self) -> bool:
-        """Whether log rotation has moved the file away."""
-        if self._file < 0:
+    def _needs_opening(self) -> bool:
+        """Whether the file has not been opened yet, or log rotation has moved it away."""
+        if self._file == _NOT_OPEN:
             return True
-        if str(self.settings.path) == "-":
+        if str(self.settings.path) == _STDOUT_PATH:
             return False
         try:
             return not os.path.samestat(self.settings.path.stat(), os.fstat(self._file))
@@ -161,13 +166,13 @@ class AuditStream:
 
     def _open(self) -> None:
         path = self.settings.path
-        if str(path) == "-":
-            self._file = os.dup(1)
+        if str(path) == _STDOUT_PATH:
+            self._file = os.dup(_STDOUT_DESCRIPTOR)
             return
         # Without O_NONBLOCK, opening a named pipe would wait for its reader.
         old = self._file
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
-        if old >= 0:
+        if old != _NOT_OPEN:
             os.close(old)
         os.set_blocking(self._file, True)
         self._end_cut_line()

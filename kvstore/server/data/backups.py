@@ -44,7 +44,7 @@ class _FrozenCopy:
     def __init__(self, folder: Path, header: Header) -> None:
         self.folder = folder
         self.header = header
-        self.remaining = header.store_bytes
+        self.remaining = header.store_bytes  # the bytes that have not been read yet
         self.read_at = time.monotonic()
         self.abandoned = ""  # why the backup was abandoned, or "" if it was not
 
@@ -79,14 +79,14 @@ class _FrozenCopy:
         try:
             while time.monotonic() - self.read_at < STALL_SECONDS:
                 await asyncio.sleep(CHECK_SECONDS)
-                disk.check_room(self.folder, 0)
+                disk.check_room(self.folder, needed=0)  # only the disk's reserve must be free
             await self.remove(f"the backup was abandoned, because nothing was read for {STALL_SECONDS:.0f} s")
         except BackupError as error:
             await self.remove(f"the backup was abandoned: {error}")
         log.warning("abandoned a backup", reason=self.abandoned)
 
     async def remove(self, reason: str) -> None:
-        self.abandoned = self.abandoned or reason
+        self.abandoned = self.abandoned or reason  # the first reason stays
         await in_thread(lambda: shutil.rmtree(self.folder, ignore_errors=True))
 
 
@@ -97,7 +97,7 @@ class Backups:
     def __init__(self, replica: Replica, snapshots: Snapshots) -> None:
         self._replica = replica
         self._snapshots = snapshots
-        self._running: set[object] = set()
+        self._running: set[object] = set()  # one token for each backup under way
 
     def keys(self) -> list[bytes]:
         """Read the keys in --backup-key-file. Raises BackupError."""
@@ -111,20 +111,21 @@ class Backups:
         """Yield an unencrypted backup as (part, store bytes left to read) pairs. Raises KvError."""
         try:
             async with self.frozen_copy() as frozen:
-                parts = frozen.encoded(None)
+                parts = frozen.encoded(key=None)
 
                 def read() -> asyncio.Future[bytes | None]:
-                    return asyncio.get_running_loop().run_in_executor(None, next, parts, None)
+                    """Start making the next part in a thread. The result is None after the last part."""
+                    return asyncio.get_running_loop().run_in_executor(None, lambda: next(parts, None))
 
-                reading = read()
+                next_part = read()
                 try:
-                    while (part := await reading) is not None:
+                    while (part := await next_part) is not None:
                         remaining = frozen.remaining
-                        reading = read()  # the next part is made while this one is sent
+                        next_part = read()  # the next part is made while this one is sent
                         yield part, remaining
                 finally:
                     # A read that is already running may outlive the frozen copy. That is safe, since it writes nothing.
-                    reading.cancel()
+                    next_part.cancel()
         except BackupError as error:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
@@ -151,7 +152,7 @@ class Backups:
 
     async def _take(self, labels: dict[str, Any]) -> _FrozenCopy:
         replica = self._replica
-        disk.check_room(replica.config.data_dir, 0)
+        disk.check_room(replica.config.data_dir, needed=0)  # only the disk's reserve must be free
         is_current = await try_linearizable(replica)
         try:
             folder = await self._snapshots.freeze()

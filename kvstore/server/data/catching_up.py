@@ -27,7 +27,7 @@ log = structlog.get_logger(__name__)
 
 # Maximum duration of a CatchUp call, so that the leader soon notices a lost member. The fetch may continue afterwards.
 RESPONSE_SECONDS: Final = 2.0
-ASK_SECONDS: Final = 10.0
+ASK_SECONDS: Final = 10.0  # the leader's timeout for that call
 
 ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was superseded by another leader's request")
 
@@ -41,7 +41,7 @@ class CatchUp:
         self._calls = calls
         self._peers = peers
         self._fetching: asyncio.Task[KvError | None] | None = None
-        self._leader = (0, 0)  # the id and the term of the leader that requested the current fetch
+        self._requested_by = (0, 0)  # the id and the term of the leader that requested the current fetch
         calls.methods[CATCH_UP] = self._answer
 
     # The leader
@@ -54,9 +54,10 @@ class CatchUp:
         name = self._peers.name_of(peer)
         request = CatchUpRequest(leader=self._replica.member_id, term=term, sources=sources).SerializeToString()
         try:
-            while not await self._is_installed(peer, request):
-                pass
+            while not await self._request_catch_up(peer, request):
+                pass  # no pause is needed, since the peer delays each response for up to RESPONSE_SECONDS
         except KvError as error:
+            # The peer is unreachable, so the leader could not send to it either.
             if error in (TIMEOUT, TIMEOUT_CONNECTION_LOST):
                 raise SnapshotFailed(error.message) from error
             log.info("no follower can provide a snapshot; the leader sends its own", member=name, reason=error.message)
@@ -64,7 +65,8 @@ class CatchUp:
         log.info("member received a snapshot from followers", member=name)
         return True
 
-    async def _is_installed(self, peer: int, request: bytes) -> bool:
+    async def _request_catch_up(self, peer: int, request: bytes) -> bool:
+        """Have the peer start or continue its fetch, and return whether it has installed the snapshot."""
         return CatchUpResponse.FromString(await self._calls.ask(peer, CATCH_UP, request, ASK_SECONDS)).installed
 
     def _sources(self, peer: int) -> list[int]:
@@ -82,15 +84,15 @@ class CatchUp:
     async def _answer(self, raw: bytes) -> bytes:
         """Start the fetch unless it is running, wait for it briefly, and report whether the snapshot is installed."""
         request = CatchUpRequest.FromString(raw)
-        if self._fetching is None or self._leader != (request.leader, request.term):
+        if self._fetching is None or self._requested_by != (request.leader, request.term):
             self.stop()
-            self._leader = request.leader, request.term
+            self._requested_by = request.leader, request.term
             self._fetching = asyncio.create_task(self._fetch(request))
 
         fetching = self._fetching
         await asyncio.wait([fetching], timeout=RESPONSE_SECONDS)
         if not fetching.done():
-            return CatchUpResponse().SerializeToString()
+            return CatchUpResponse(installed=False).SerializeToString()
         if self._fetching is not fetching:
             raise ANOTHER_LEADER.fresh()
 
@@ -101,6 +103,8 @@ class CatchUp:
         return CatchUpResponse(installed=True).SerializeToString()
 
     async def _fetch(self, request: CatchUpRequest) -> KvError | None:
+        """Fetch and install the snapshot. An error is returned, since no call may be waiting for this task."""
+
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
             """Receive the snapshot as if it came from the leader, so that the leader gets the acknowledgement."""
             return await self._replica.node.receiver.begin(replace(header, sender=request.leader, term=request.term))

@@ -42,6 +42,7 @@ READ_SECONDS: Final = 60.0  # read timeout; long, because the source may throttl
 CONCURRENT_FILES: Final = 4  # files fetched in parallel from each member, to hide the network's latency
 AHEAD_BYTES: Final = 512 << 10  # how many bytes of one file are requested in parallel
 TRIES: Final = 5  # attempts to read a piece from the first source, one second apart
+_UNKNOWN_SIZE: Final = 0
 
 NOBODY: Final = KvError(Code.NOT_FOUND, "etcdserver: no other member could provide a snapshot")
 # Errors that are the fault of the source, not of this member.
@@ -70,6 +71,7 @@ async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Wat
         except _PEER_ERRORS as error:
             log.warning("could not fetch a snapshot from a member", member=f"{first:x}", reason=str(error))
         else:
+            # Let the source remove its frozen copy now. If this call fails, the copy expires by itself.
             done = ReadStateRequest(number=opened.number, done=True).SerializeToString()
             with suppress(KvError):
                 await ask(first, READ_STATE, done, COMPARE_SECONDS)
@@ -83,20 +85,21 @@ class _Transfer:
 
     def __init__(self, ask: Ask, first: int, number: int, header: SnapshotHeader, arrival: SnapshotArrival) -> None:
         self._ask = ask
-        self._first = first
-        self._number = number
+        self._first_source = first
+        self._copy_number = number  # by which the first source knows its frozen copy
         self._header = header
         self._files = header.files
         self._arrival = arrival
-        self._received = list(arrival.offsets)  # how many bytes of each file have arrived
+        self._received_bytes = list(arrival.offsets)  # how many bytes of each file have arrived
         # The indexes of the incomplete files that are not being fetched.
-        self._pending = [index for index, file in enumerate(self._files) if self._received[index] < file.size]
-        self._common: dict[int, set[int]] = {}  # for each member, the indexes of the files that it also has
+        self._pending = [index for index, file in enumerate(self._files) if self._received_bytes[index] < file.size]
+        self._common_files: dict[int, set[int]] = {}  # for each member, the indexes of the files that it also has
         self._sent_bytes: dict[int, int] = {}  # by member: the bytes that it has sent
 
     async def run(self, others: list[int]) -> None:
         common_files = await asyncio.gather(*[self._compare(other) for other in others])
-        self._common = dict(zip(others, common_files, strict=True))
+        self._common_files = dict(zip(others, common_files, strict=True))
+        # The other sources take files from the front, and the first source takes the rarest ones from the back.
         self._pending.sort(key=self._count_other_sources, reverse=True)
 
         workers = [self._fetch_rest() for _ in range(CONCURRENT_FILES)]
@@ -115,7 +118,7 @@ class _Transfer:
         )
 
     def _count_other_sources(self, index: int) -> int:
-        return len([files for files in self._common.values() if index in files])
+        return len([files for files in self._common_files.values() if index in files])
 
     async def _compare(self, member: int) -> set[int]:
         """Return the indexes of the snapshot's files that this member has too."""
@@ -130,12 +133,12 @@ class _Transfer:
     async def _fetch_rest(self) -> None:
         """Fetch the remaining files from the first source, beginning with those that no other source has."""
         while self._pending:
-            await self._fetch_file(self._pending.pop(), self._first)
+            await self._fetch_file(self._pending.pop(), self._first_source)
 
     async def _fetch_common(self, member: int) -> None:
         """Fetch from one of the other sources the files that it has too."""
         while True:
-            available = (index for index in self._pending if index in self._common[member])
+            available = (index for index in self._pending if index in self._common_files[member])
             index = next(available, None)
             if index is None:
                 return
@@ -146,30 +149,32 @@ class _Transfer:
                 log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
                 self._pending.append(index)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
-                    self._common[member].discard(index)  # a RocksDB compaction has removed that member's copy
+                    self._common_files[member].discard(index)  # a RocksDB compaction has removed that member's copy
                 else:
-                    self._common[member].clear()
+                    self._common_files[member].clear()  # request nothing more from this member
 
     async def _fetch_file(self, index: int, member: int) -> None:
         file = self._files[index]
-        resumed_at = self._received[index]
-        piece_bytes = 0
+        resumed_at = self._received_bytes[index]
+        piece_bytes = _UNKNOWN_SIZE
         try:
-            while self._received[index] < file.size:
+            while self._received_bytes[index] < file.size:
                 # The source chooses the piece size, so fetch one piece first and then the others in parallel.
-                end = min(self._received[index] + AHEAD_BYTES, file.size)
-                offsets = range(self._received[index], end, piece_bytes or file.size)
+                end = min(self._received_bytes[index] + AHEAD_BYTES, file.size)
+                start = self._received_bytes[index]
+                offsets = [start] if piece_bytes == _UNKNOWN_SIZE else list(range(start, end, piece_bytes))
                 reads = [self._read(index, offset, member) for offset in offsets]
                 pieces = await asyncio.gather(*reads, return_exceptions=True)
                 for piece in pieces:  # keep the pieces that precede the first failed read
                     if isinstance(piece, BaseException):
                         raise piece
-                    await self._arrival.write(index, self._received[index], piece)
-                    self._received[index] += len(piece)
+                    await self._arrival.write(index, self._received_bytes[index], piece)
+                    self._received_bytes[index] += len(piece)
                     self._sent_bytes[member] = self._sent_bytes.get(member, 0) + len(piece)
-                    piece_bytes = piece_bytes or len(piece)
+                    if piece_bytes == _UNKNOWN_SIZE:
+                        piece_bytes = len(piece)
         except CorruptFile:
-            self._received[index] = 0
+            self._received_bytes[index] = 0
             if not resumed_at:
                 raise
             # The corrupt bytes may come from an earlier, interrupted transfer, so fetch the whole file again.
@@ -178,9 +183,9 @@ class _Transfer:
     async def _read(self, index: int, offset: int, member: int) -> bytes:
         file = self._files[index]
         request = ReadStateRequest(file=index, offset=offset)
-        if member == self._first:
-            request.number = self._number
-        else:
+        if member == self._first_source:
+            request.number = self._copy_number
+        else:  # the other sources have no frozen copy, and read the file from the store that they use
             request.name = file.name
             request.size = file.size
         response = ReadStateResponse.FromString(await self._request_piece(member, request.SerializeToString()))
@@ -190,7 +195,7 @@ class _Transfer:
         return piece.data
 
     async def _request_piece(self, member: int, request: bytes) -> bytes:
-        retries = TRIES - 1 if member == self._first else 0
+        retries = TRIES - 1 if member == self._first_source else 0
         for _ in range(retries):
             try:
                 return await self._ask(member, READ_STATE, request, READ_SECONDS)

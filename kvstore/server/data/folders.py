@@ -45,11 +45,11 @@ RECOVERY: Final = (
     "(docs/operations/membership.md#a-member-lost-its-disk); otherwise see docs/operations/disaster-recovery.md"
 )
 
-_STATE: Final = re.compile(r"state-(0|[1-9][0-9]{0,18})")
-_PART: Final = re.compile(r"state-([1-9][0-9]{0,18})\.part")
+_STATE_NAME: Final = re.compile(r"state-(0|[1-9][0-9]{0,18})")  # state-120
+_PARTIAL_NAME: Final = re.compile(r"state-(?P<index>[1-9][0-9]{0,18})\.part")  # state-560.part
 # Matches the names that this package or a backup creates. A .tmp folder is an unfinished RocksDB checkpoint, and
-# snapshot-file-* comes from kvstore/backup/etcd/save.py.
-_OURS: Final = re.compile(r"(state|snapshot)-[0-9]+(\.part|\.tmp)?|snapshot-file-\w+|CURRENT\.new")
+# snapshot-file-* comes from kvstore/backup/etcd/save.py. Examples: state-120, state-560.part, snapshot-3.tmp.
+_OWN_NAMES: Final = re.compile(r"(state|snapshot)-[0-9]+(\.part|\.tmp)?|snapshot-file-\w+|CURRENT\.new")
 
 
 class FolderError(Exception):
@@ -67,15 +67,19 @@ class StateFolders:
     @property
     def installed_index(self) -> Index:
         """The index of the snapshot that the current state came from; 0 if it was built from the log alone."""
-        return int(self.current.name.partition("-")[2])
+        return int(self.current.name.removeprefix("state-"))
 
     def find(self) -> Path:
-        """Return the state's folder. In a new data directory it does not exist yet. Raises FolderError, OSError."""
-        name = self._read()
+        """Set `current` to the state's folder, and return it. Raises FolderError, OSError.
+
+        This writes CURRENT if it is missing, and renames the folder of an older version. In a new data directory, the
+        folder does not exist yet.
+        """
+        name = self._read_current()
         if name is None:
             self._check_new()
             name = FIRST_STATE
-            self._write(name)
+            self._write_current(name)
         self.current = self.path / name
         old = self.path / OLD_STATE
         if old.exists() and not self.current.exists():
@@ -83,31 +87,32 @@ class StateFolders:
             sync_directory(self.path)
         return self.current
 
-    def _read(self) -> str | None:
+    def _read_current(self) -> str | None:
+        """Return the folder name in CURRENT, or None if there is no such file. Raises FolderError."""
         try:
             text = (self.path / CURRENT_FILE).read_text(encoding="ascii", errors="replace")
         except FileNotFoundError:
             return None
-        number, _, name = text.strip().partition(" ")
-        if number.isdecimal() and int(number) > FORMAT:
+        version, _, name = text.strip().partition(" ")
+        if version.isdecimal() and int(version) > FORMAT:
             raise FolderError(
-                f"{self.path / CURRENT_FILE} has format {number}, but this version supports {FORMAT}; "
+                f"{self.path / CURRENT_FILE} has format {version}, but this version supports {FORMAT}; "
                 "run the version that wrote it, or a newer one"
             )
-        if number != str(FORMAT) or not _STATE.fullmatch(name):
+        if version != str(FORMAT) or not _STATE_NAME.fullmatch(name):
             raise FolderError(
                 f"{self.path / CURRENT_FILE} is corrupt ({text[:80]!r}); restore it from a copy. {RECOVERY}"
             )
         return name
 
     def _check_new(self) -> None:
-        states = sorted(path.name for path in self.path.iterdir() if _STATE.fullmatch(path.name))
+        states = sorted(path.name for path in self.path.iterdir() if _STATE_NAME.fullmatch(path.name))
         if states:
             raise FolderError(
                 f"{self.path} has {', '.join(states)} but no {CURRENT_FILE}; restore that file. {RECOVERY}"
             )
 
-    def _write(self, name: str) -> None:
+    def _write_current(self, name: str) -> None:
         """Write CURRENT atomically and durably."""
         new = self.path / (CURRENT_FILE + ".new")
         write_synced(new, f"{FORMAT} {name}\n")
@@ -120,7 +125,7 @@ class StateFolders:
         """Make state-`index` the current folder. The folder must be complete and durable."""
         folder = self.state(index)
         assert folder.is_dir()
-        self._write(folder.name)
+        self._write_current(folder.name)
         self.current = folder
 
     def state(self, index: Index) -> Path:
@@ -134,12 +139,12 @@ class StateFolders:
 
     def arrived(self) -> Index:
         """Return the index of the partially received snapshot, or 0 if there is none."""
-        matches = [_PART.fullmatch(path.name) for path in self.path.iterdir()]
-        return max([int(match[1]) for match in matches if match], default=0)
+        matches = [_PARTIAL_NAME.fullmatch(path.name) for path in self.path.iterdir()]
+        return max([int(match["index"]) for match in matches if match], default=0)
 
     def orphans(self) -> list[Path]:
         """Return the paths that an earlier process left behind. This also matches this process's snapshot folders."""
-        ours = [path for path in self.path.iterdir() if _OURS.fullmatch(path.name)]
+        ours = [path for path in self.path.iterdir() if _OWN_NAMES.fullmatch(path.name)]
         in_use = (self.current, self.arriving(self.arrived()))
         return sorted(path for path in ours if path not in in_use)
 

@@ -43,6 +43,7 @@ SUSPECT: Final = "suspect"
 REPAIRED: Final = "repaired"
 HASH_SECONDS: Final = 600.0  # a member may need this long to read all of its data
 RETRY_SECONDS: Final = 2.0
+_CURRENT_REVISION: Final = 0  # as the revision of a HashKV request
 
 NO_MAJORITY: Final = KvError(
     Code.FAILED_PRECONDITION,
@@ -89,7 +90,7 @@ async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
     voters = [member.id for member in members if not member.is_learner]
     hashes = await _hashes_at_one_revision(ask, [voter for voter in voters if voter != own])
 
-    groups: dict[tuple[int, int], list[int]] = {}
+    groups: dict[tuple[int, int], list[int]] = {}  # the members, by (hash, compact revision)
     for member, response in hashes.items():
         groups.setdefault((response.hash, response.compact_revision), []).append(member)
     for group in groups.values():
@@ -101,9 +102,9 @@ async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
 async def _hashes_at_one_revision(ask: Ask, members: list[int]) -> dict[int, HashKVResponse]:
     """Return the hash of each member that responds. The first one to respond determines the revision."""
     hashes: dict[int, HashKVResponse] = {}
-    revision = 0
+    revision = _CURRENT_REVISION
     for member in members:
-        response = await _hash(ask, member, 0)
+        response = await _hash(ask, member, _CURRENT_REVISION)
         if not isinstance(response, KvError):
             hashes[member] = response
             revision = response.hash_revision
@@ -144,6 +145,7 @@ class Repair:
         await in_thread(lambda: sync_directory(path))
 
     async def _try_repair(self, urls: list[str]) -> bool:
+        # The member list in the corrupt state cannot be trusted, so get one from the peers.
         reported = await hear(self.config, self.identity.cluster_id, self.channel_factory, urls)
         if reported is None:
             log.warning("no other member is reachable yet")
@@ -163,7 +165,7 @@ class Repair:
     async def _copy_state(self, ask: Ask, members: list[int]) -> bool:
         """Replace this member's state by a copy from `members`. Returns whether that succeeded."""
         folders = StateFolders(self.config.data_dir)
-        folders.find()
+        folders.find()  # sets `folders.current`
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)
         try:
             # An interrupted repair may have left a complete copy, which would block the new copy.

@@ -49,6 +49,7 @@ from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free after the restore
+# Two warnings for the operator, about numbers that the restored cluster will issue a second time.
 REPEATS: Final = (
     "revisions after {revision} will be used again. If clients have seen later ones, their watches and subscriptions "
     "will skip events, and fencing tokens will repeat"
@@ -80,6 +81,7 @@ def expiry_notes(store: MvccStore) -> list[str]:
     scan = store.scan(deadline_row(0), deadline_row(now))
     while rows := scan.keys(64):
         for key in deadline_keys(rows):
+            # A deadline's row may outlive its TTL, so check the key itself.
             kv = store.get_latest(key)
             if kv and store.deadline_of(key, kv) < now:
                 return ["the TTLs of some restored keys have passed, so these keys expire when the cluster starts"]
@@ -100,19 +102,19 @@ def restore(
     old cluster then gets an error, instead of silently missing changes (etcd #16028).
     on_progress: called with the size of each read; the sizes add up to `work_bytes(path)`.
     """
-    with new_directory(config.data_dir) as part:
+    with new_directory(config.data_dir) as staging_dir:
         try:
             if not skip_hash_check:
                 file.verify(path, on_progress)
-            _check_room(config.data_dir, part, file.database_bytes(path))
+            _check_room(config.data_dir, staging_dir, file.database_bytes(path))
             members = first_members(config)
-            folder = StateFolders(part).state(load.INDEX)
-            loaded, is_bumped, notes = _build_store(folder, members, path, bump, on_progress)
+            folder = StateFolders(staging_dir).state(load.INDEX)
+            loaded, has_bumped_tokens, notes = _build_store(folder, members, path, bump, on_progress)
         except BboltError as error:
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
-        own = complete_directory(config, part, cluster, load.INDEX, load.TERM)
-    return Restored(cluster, own, loaded, repeats_tokens=not is_bumped, notes=tuple(notes))
+        own_id = complete_directory(config, staging_dir, cluster, load.INDEX, load.TERM)
+    return Restored(cluster, own_id, loaded, repeats_tokens=not has_bumped_tokens, notes=tuple(notes))
 
 
 @contextmanager
@@ -123,20 +125,20 @@ def new_directory(target: Path) -> Iterator[Path]:
     """
     # An existing directory may be a mount point, a link or the working directory, so fill it instead of replacing it.
     finished = target / RESTORED_DIRECTORY if target.is_dir() else target
-    part = Path(f"{finished}{PART}")
+    staging_dir = Path(f"{finished}{PART}")
     try:
         _check_target(target)
-        lock = take_lock(part)
+        lock = take_lock(staging_dir)
         try:
-            _remove_leftovers(part)
-            yield part
-            (part / LOCK_FILE).unlink()
-            sync_directory(part)
-            part.rename(finished)
+            _remove_leftovers(staging_dir)
+            yield staging_dir
+            (staging_dir / LOCK_FILE).unlink()
+            sync_directory(staging_dir)
+            staging_dir.rename(finished)
             sync_directory(finished.parent)
-            adopt_restored(target)
+            adopt_restored(target)  # if the result is inside `target`, this moves its files up
         except BaseException:
-            shutil.rmtree(part, ignore_errors=True)
+            shutil.rmtree(staging_dir, ignore_errors=True)
             raise
         finally:
             os.close(lock)
@@ -148,7 +150,8 @@ def new_directory(target: Path) -> Iterator[Path]:
 
 def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
     """Estimate the total number of bytes that will be reported to `on_progress`. Raises OSError."""
-    return path.stat().st_size * (1 if skip_hash_check else 2)
+    passes = 1 if skip_hash_check else 2  # the hash check reads the file once more
+    return path.stat().st_size * passes
 
 
 def _check_target(target: Path) -> None:
@@ -164,44 +167,44 @@ def _is_empty_directory(path: Path) -> bool:
     return path.is_dir() and _LEFTOVERS.issuperset(os.listdir(path))
 
 
-def _check_room(target: Path, part: Path, needed: int) -> None:
+def _check_room(target: Path, staging_dir: Path, needed: int) -> None:
     """Check that the disk has room for the store.
 
     The store is about as large as the snapshot file: it keeps small values twice, but is compressed.
     """
-    free = free_disk_bytes(part)
+    free = free_disk_bytes(staging_dir)
     if free < needed + ROOM_BYTES:
         raise RestoreError(
             f"{target} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"
         )
 
 
-def _remove_leftovers(part: Path) -> None:
+def _remove_leftovers(staging_dir: Path) -> None:
     """Remove what an interrupted attempt has left."""
-    for path in part.iterdir():
+    for path in staging_dir.iterdir():
         if path.is_dir():
             shutil.rmtree(path)
         elif path.name != LOCK_FILE:
             path.unlink()
 
 
-def complete_directory(config: ServerConfig, part: Path, cluster: int, index: int, term: int) -> int:
+def complete_directory(config: ServerConfig, staging_dir: Path, cluster: int, index: int, term: int) -> int:
     """Add a log and an identity to a directory whose state is at entry `index` of `term`. Return the member's ID."""
     members = first_members(config)
-    own = next(member.id for member in members if member.name == config.name)
-    StateFolders(part).switch_to(index)
+    own_id = next(member.id for member in members if member.name == config.name)
+    StateFolders(staging_dir).switch_to(index)
 
-    storage = SegmentedStorage(part / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
+    storage = SegmentedStorage(staging_dir / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
     try:
-        storage.load()
+        storage.load()  # creates the empty log
         storage.reset(index, term, Configuration(tuple(member.id for member in members)))
     finally:
         storage.close()
 
-    (part / FEATURES_FILE).touch()
-    identity = new_identity(config, cluster, own, random_instance())
-    write_identity(part, replace(identity, bootstrapped=True))
-    return own
+    (staging_dir / FEATURES_FILE).touch()
+    identity = new_identity(config, cluster, own_id, random_instance())
+    write_identity(staging_dir, replace(identity, bootstrapped=True))
+    return own_id
 
 
 def _build_store(
@@ -211,6 +214,6 @@ def _build_store(
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)
         loaded = load.load(reader, store, bump, on_progress)
-        is_bumped = bump_tokens(store, bump)
+        has_bumped_tokens = bump_tokens(store, bump)
         asyncio.run(store.flush())
-        return loaded, is_bumped, expiry_notes(store)
+        return loaded, has_bumped_tokens, expiry_notes(store)

@@ -9,6 +9,9 @@ any other. But its (boot, sequence) pairs have been used before, so the cluster 
 and it would mistake the results of old requests for those of new ones. A restarted member therefore proposes nothing
 until it has applied an entry of the current term. If the log then has requests of this member with a later (boot,
 sequence) than its own, the member takes a higher boot number and exits. The next start is an ordinary one.
+
+The *boot number* counts a member's starts, and the *sequence* counts its requests since the start. `store.seen` has the
+newest pair that was applied for each member.
 """
 
 from contextlib import suppress
@@ -35,8 +38,8 @@ class RollbackGuard:
         self._has_failed = False
 
     def may_propose(self) -> bool:
-        """Whether this process may start proposing: it has caught up, and the log shows no reuse of its boot number."""
-        self.check(0)
+        """Check for a reused boot number, and return whether this process has caught up and may start proposing."""
+        self.check(sequence=0)  # this process has sent no request yet
         return self._is_current() and not self._has_failed
 
     def check(self, sequence: int) -> None:
@@ -49,7 +52,8 @@ class RollbackGuard:
             return
 
         self._has_failed = True
-        with suppress(OSError):  # if the write fails, the next start detects the rollback again
+        # The next start counts on from the logged boot number. If the write fails, it detects the rollback again.
+        with suppress(OSError):
             write_identity(replica.config.data_dir, replace(self._identity, boot=logged_boot))
         replica.fail(
             RolledBack(

@@ -29,7 +29,7 @@ from raft.transport.base import Pace
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header, encode_header, encode_piece
 
 KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it for this long
-OPEN_MAX: Final = 4
+OPEN_MAX: Final = 4  # frozen copies at a time
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 
@@ -52,26 +52,26 @@ class StateSource:
         self._snapshots = snapshots
         self._pace = Pace(replica.config.snapshot_bytes_per_second)
         self._traffic = traffic
-        self._open: dict[int, _Shared] = {}  # the open frozen copies, by the number that OpenState returned
-        self._number = 0
+        self._open_copies: dict[int, _Shared] = {}  # the open frozen copies, by the number that OpenState returned
+        self._last_number = 0
         calls.methods[OPEN_STATE] = self._answer_open
         calls.methods[READ_STATE] = self._answer_read
 
     async def _answer_open(self, raw: bytes) -> bytes:
         """Serve OpenState. The new frozen copy has everything that was committed before the call."""
         request = OpenStateRequest.FromString(raw)
-        if request.header:
+        if request.header:  # the caller fetches another member's frozen copy, and looks for further sources
             return await self._compare(request.header)
         await self._replica.linearizable()
-        if len(self._open) >= OPEN_MAX:
+        if len(self._open_copies) >= OPEN_MAX:
             raise TOO_MANY_REQUESTS.fresh()
 
         reader = await self._snapshots.take()
-        self._number += 1
+        self._last_number += 1
         end = self._traffic.begin("send", request.member)
-        self._open[self._number] = _Shared(reader, end, self._close_later(self._number))
+        self._open_copies[self._last_number] = _Shared(reader, end, self._close_later(self._last_number))
         header = SnapshotHeader(reader.meta, self._replica.member_id, self._replica.node.term, reader.files)
-        return OpenStateResponse(number=self._number, header=encode_header(header)).SerializeToString()
+        return OpenStateResponse(number=self._last_number, header=encode_header(header)).SerializeToString()
 
     async def _compare(self, header: bytes) -> bytes:
         """Report which files of another member's frozen copy this member's store has too."""
@@ -80,6 +80,7 @@ class StateSource:
         except MalformedMessage as error:
             raise MALFORMED.fresh() from error
         sizes = await in_thread(self._snapshots.sizes_used)
+        # Only immutable files can be shared. Name and size suffice here, since the receiver verifies the checksum.
         common = [
             index for index, file in enumerate(files) if is_fixed(file.name) and sizes.get(file.name) == file.size
         ]
@@ -92,6 +93,7 @@ class StateSource:
             return ReadStateResponse().SerializeToString()
 
         await fail_async("stateBeforeRead")
+        # A file of the store in use is requested by name, and a file of a frozen copy by its position.
         read = self._read_current if request.name else self._read_frozen
         data = await read(request)
         if not data:
@@ -101,7 +103,7 @@ class StateSource:
 
     async def _read_frozen(self, request: ReadStateRequest) -> bytes:
         """Read a piece of a frozen copy, and keep that copy open. Returns b"" if there is no such piece."""
-        shared = self._open.get(request.number)
+        shared = self._open_copies.get(request.number)
         if shared is None or request.file >= len(shared.reader.files):
             return b""
         shared.timer.cancel()
@@ -124,12 +126,12 @@ class StateSource:
         return asyncio.get_running_loop().call_later(KEEP_SECONDS, self._close, number)
 
     def _close(self, number: int, arrived: bool = False) -> None:
-        shared = self._open.pop(number, None)
+        shared = self._open_copies.pop(number, None)
         if shared is not None:
             shared.timer.cancel()
             shared.end(arrived)
             self._snapshots.remove(shared.reader)
 
     def stop(self) -> None:
-        for number in list(self._open):
+        for number in list(self._open_copies):
             self._close(number)

@@ -2,7 +2,7 @@
 
 The node checks names and sizes. Here the free space is checked before the first byte, and the checksum of each file
 after its last one. Then the database must open, belong to this cluster, and have the index, term and configuration that
-the header announced (S-26).
+the header announced.
 """
 
 import errno
@@ -60,7 +60,7 @@ class FolderWriter(SnapshotWriter):
         self._folders = folders
         self._cluster_id = cluster_id
         self._options = options
-        self._meta: SnapshotMeta | None = None
+        self._meta: SnapshotMeta | None = None  # None before `begin` and after `discard`
         self._files: dict[str, SnapshotFile] = {}
         self._lock = threading.RLock()
 
@@ -83,24 +83,24 @@ class FolderWriter(SnapshotWriter):
             self._meta = meta
             self._files = {file.name: file for file in files}
             self._reuse_folder(meta.index)
-            received = {file.name: self._received_bytes(file) for file in files}
+            received = {file.name: self._resume_file(file) for file in files}
             self._check_room(sum([file.size for file in files]) - sum(received.values()))
             return received
 
     def _reuse_folder(self, index: Index) -> None:
         """Reuse the folder of the previous snapshot, and keep only the files that the new snapshot has too."""
-        before = self.folder
-        self.index = index
-        if before.exists():
-            before.rename(self.folder)
+        previous_folder = self.folder
+        self.index = index  # this changes `self.folder`
+        if previous_folder.exists():
+            previous_folder.rename(self.folder)
         self.folder.mkdir(mode=0o700, exist_ok=True)
         checksums = {file.sha256 for file in self._files.values()}
         for path in self.folder.iterdir():
             if path.name.removesuffix(PART) not in checksums:
                 path.unlink()
 
-    def _received_bytes(self, file: SnapshotFile) -> int:
-        """Return how many bytes of a file have already arrived."""
+    def _resume_file(self, file: SnapshotFile) -> int:
+        """Prepare a file for writing, and return how many of its bytes have already arrived."""
         if (self.folder / file.sha256).exists():
             return file.size
         part = self.folder / (file.sha256 + PART)
@@ -109,7 +109,7 @@ class FolderWriter(SnapshotWriter):
         if size < file.size:
             return size
         try:
-            self._verify(file)  # an earlier process may have exited before verifying the file
+            self._verify_and_keep(file)  # an earlier process may have exited before verifying the file
         except CorruptFile:
             return 0
         return size
@@ -135,22 +135,23 @@ class FolderWriter(SnapshotWriter):
                     self.discard()
                 raise
             if offset + len(data) == file.size:
-                self._verify(file)
+                self._verify_and_keep(file)
 
     def _write(self, path: Path, offset: int, data: bytes) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        began = offset
+        start_offset = offset
         try:
             while data:
                 written = os.pwrite(descriptor, data, offset)
                 data = data[written:]
                 offset += written
-            if offset // _SYNC_BYTES > began // _SYNC_BYTES:
+            if offset // _SYNC_BYTES > start_offset // _SYNC_BYTES:  # the write has crossed a multiple of _SYNC_BYTES
                 sync_data(descriptor)
         finally:
             os.close(descriptor)
 
-    def _verify(self, file: SnapshotFile) -> None:
+    def _verify_and_keep(self, file: SnapshotFile) -> None:
+        """Make a complete file durable and drop its `.part`. If its checksum is wrong, remove it and raise."""
         part = self.folder / (file.sha256 + PART)
         with part.open("rb") as content:  # at full speed, since the whole transfer waits
             checksum = hashlib.file_digest(content, "sha256").hexdigest()
@@ -161,6 +162,7 @@ class FolderWriter(SnapshotWriter):
         part.rename(self.folder / file.sha256)
 
     def finish(self) -> None:
+        """Give the files their real names, check the database, and rename the folder to that of a complete state."""
         with self._lock:
             if self._meta is None:
                 raise SnapshotFailed("the partial snapshot has been discarded")

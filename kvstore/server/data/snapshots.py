@@ -1,4 +1,4 @@
-"""Snapshots of the state: how they are taken, received and installed (thesis 5). folders.py has the folders.
+"""Snapshots of the state: how they are taken, received and installed (Raft thesis 5). folders.py has the folders.
 
     leader     take      flush, frozen copy (hard links), checksums in a thread -> FolderReader
     follower   incoming  FolderWriter: writes the pieces to state-560.part/, verifies and fsyncs each file, opens the
@@ -50,7 +50,7 @@ FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last 
 
 
 def is_fixed(name: str) -> bool:
-    """Whether the RocksDB file with this name is immutable."""
+    """Whether the RocksDB file with this name is immutable, as 000012.sst and 000013.blob are."""
     return re.fullmatch(r"[0-9]{1,20}\.(sst|blob)", name) is not None
 
 
@@ -83,7 +83,7 @@ class FolderReader(SnapshotReader):
         `known` is this method's result for an earlier frozen copy. Those checksums are reused.
         """
         known = known or {}
-        fixed = {}
+        immutable_checksums = {}
         self.files = []
         for path in sorted(self._folder.iterdir()):
             stat = path.stat()
@@ -92,8 +92,8 @@ class FolderReader(SnapshotReader):
             checksum = known.get(key) or _checksum(path)
             self.files.append(SnapshotFile(path.name, stat.st_size, checksum))
             if is_fixed(path.name):
-                fixed[key] = checksum
-        return fixed
+                immutable_checksums[key] = checksum
+        return immutable_checksums
 
     def read(self, name: str, offset: int, size: int) -> bytes:
         with (self._folder / name).open("rb", buffering=0) as file:
@@ -116,7 +116,7 @@ class Snapshots:
         self._cluster_id = cluster_id
         self._loop = asyncio.get_running_loop()
         self.installing = False
-        self._taken = 0  # frozen copies taken by this process; used to number their folders
+        self._copies_taken = 0  # frozen copies taken by this process; used to number their folders
         self._checksums: dict[FileKey, str] = {}  # the checksums of the newest frozen copy's immutable files
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
@@ -128,10 +128,11 @@ class Snapshots:
         for _ in range(FLUSHES_MAX):
             before = self._store.totals.rows_bytes
             await self._store.flush()
-            if self._store.totals.rows_bytes - before <= UNFLUSHED_BYTES_MAX:
+            written_meanwhile = self._store.totals.rows_bytes - before
+            if written_meanwhile <= UNFLUSHED_BYTES_MAX:
                 break
-        self._taken += 1
-        folder = self._folders.frozen_copy(self._taken)
+        self._copies_taken += 1
+        folder = self._folders.frozen_copy(self._copies_taken)
         self._store.engine.freeze(folder)
         return folder
 
@@ -175,7 +176,8 @@ class Snapshots:
 
     def applied(self, index: Index) -> None:
         """Remove a partial snapshot once this member has applied the log up to the snapshot's index."""
-        if 0 < self._writer.index <= index and not self._writer.finished:
+        has_partial = self._writer.index > 0 and not self._writer.finished
+        if has_partial and self._writer.index <= index:
             self._spawn(partial(self._writer.applied, index))
 
     async def install(self, source: ReceivedSnapshot) -> None:
@@ -190,7 +192,7 @@ class Snapshots:
         assert isinstance(writer, FolderWriter)
         assert writer.finished, "a snapshot that was not verified is to be installed"
         if index <= store.applied_index:
-            # Discard the snapshot, because the local state is at least as new (scenario S-26).
+            # Discard the snapshot, because the local state is at least as new.
             await in_thread(writer.discard)
             return
 
@@ -201,7 +203,8 @@ class Snapshots:
         new_store = await in_thread(lambda: MvccStore.open(writer.folder, store.options))
         await in_thread(lambda: folders.switch_to(index))
         applied = store.applied_index
-        store.swap(new_store).on_unused(lambda close: self._unused(close, old_folder))
+        old_database = store.swap(new_store)
+        old_database.on_unused(lambda close: self._remove_old_state(close, old_folder))
         self.installing = False  # no `finally` is needed, since an error above ends the process
         log.info("installed a snapshot", index=index, before=applied, revision=store.current_revision)
 
@@ -209,7 +212,7 @@ class Snapshots:
         """Close the reader from `take` and remove its frozen copy, in the background."""
         self._spawn(reader.close)
 
-    def _unused(self, close: Callable[[], None], folder: Path) -> None:
+    def _remove_old_state(self, close: Callable[[], None], folder: Path) -> None:
         """Remove the old state, which has no readers any more. Called from any thread."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._remove, folder, close)

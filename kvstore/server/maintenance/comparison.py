@@ -35,6 +35,9 @@ ATTEMPTS: Final = 5  # a comparison starts again if a compaction or an erasure i
 RECONNECT_ATTEMPTS: Final = 12
 RECONNECT_PAUSE_SECONDS: Final = 0.25
 NOBODY: Final = 0  # stands in for the member id if the corrupt member cannot be determined
+_FIRST_KEY: Final = b""
+_NO_END: Final = b""  # as the end of a range
+_CURRENT_REVISION: Final = 0
 
 
 @dataclass(slots=True)
@@ -62,7 +65,7 @@ class Comparison:
     async def run(self) -> dict[int, list[bytes]]:
         """Compare all keys, and return the first differing keys of each member. Raises KvError."""
         wrong: dict[int, list[bytes]] = {}
-        report = await self.part(b"", 0)
+        report = await self.part(_FIRST_KEY, _CURRENT_REVISION)
         while True:
             for member, keys in report.wrong.items():
                 wrong[member] = (wrong.get(member, []) + keys)[:WRONG_MAX]
@@ -78,13 +81,15 @@ class Comparison:
             except KvError as error:
                 if error != COMPACTED:
                     raise
-                revision = 0
+                revision = _CURRENT_REVISION
                 await self._replica.linearizable()
         raise COMPACTED.fresh()
 
     async def _compare_ranges(self, key: bytes, revision: int) -> Report:
         store = self._replica.store
-        report = Report(revision or store.current_revision, store.compact_revision)
+        if revision == _CURRENT_REVISION:
+            revision = store.current_revision
+        report = Report(revision, store.compact_revision)
         make_request = partial(
             HashRangesRequest,
             revision=report.revision,
@@ -92,6 +97,7 @@ class Comparison:
             erasures=store.erasures,
         )
 
+        # This member chooses where the ranges end, and the others then hash the same ranges.
         request = make_request(key=key)
         own = await self._hash_locally(request)
         report.next_key = own.ranges[-1].end
@@ -101,27 +107,30 @@ class Comparison:
             hashes = [range_hash.hash.to_bytes(4, "big") for range_hash in response.ranges]
             report.hashes[member] = crc32(b"".join(hashes))
 
+        # Compare a differing range key by key, unless enough keys of its wrong members are known already.
         for position, end in enumerate(request.ends):
             wrong = self._wrong_members({member: response.ranges[position] for member, response in responses.items()})
             if any(len(report.wrong.get(member, [])) < WRONG_MAX for member in wrong):
                 await self._find_differing_keys(make_request(key=key, ends=[end], by_key=True), report)
-            key = end
+            key = end  # the next range begins here
         return report
 
     async def _find_differing_keys(self, request: HashRangesRequest, report: Report) -> None:
-        """Find the keys of this range that differ."""
-        responses = {self._replica.member_id: await self._hash_locally(request)} | await self._query_others(
-            request, report
-        )
-        by_member = {}
+        """Add the keys of one range that differ to `report.wrong`."""
+        own = await self._hash_locally(request)
+        responses = {self._replica.member_id: own} | await self._query_others(request, report)
+        by_member = {}  # member -> key -> its hash; in these responses, `end` is the key itself
         for member, response in responses.items():
             by_member[member] = {key_hash.end: key_hash for key_hash in response.ranges}
 
         # A truncated response says nothing about later keys, so compare only up to the earliest truncation.
-        last = min([response.ranges[-1].end for response in responses.values() if response.more], default=None)
+        last_comparable_key = min(
+            [response.ranges[-1].end for response in responses.values() if response.more], default=None
+        )
         for key in sorted(set().union(*by_member.values())):
-            if last is not None and key > last:
+            if last_comparable_key is not None and key > last_comparable_key:
                 break
+            # A member that lacks the key counts with an empty hash.
             hashes = {member: by_key.get(key, RangeHash()) for member, by_key in by_member.items()}
             for member in self._wrong_members(hashes):
                 keys = report.wrong.setdefault(member, [])
@@ -140,7 +149,7 @@ class Comparison:
         """Return the responses of all other members, and record their errors in `report`. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         # Wait for a reconnect only on the first request. Otherwise a member that is down would delay every request.
-        is_first = not request.key and not request.by_key
+        is_first = request.key == _FIRST_KEY and not request.by_key
         ask = self._ask_until_connected if is_first else self._ask
         responses = await asyncio.gather(*[ask(member, request) for member in members])
         by_member: dict[int, HashRangesResponse] = {}
@@ -193,7 +202,7 @@ async def _by_key(view: ReadView, request: HashRangesRequest) -> HashRangesRespo
     """Hash each key of one range. In the response, the `end` of each item is the key."""
     response = HashRangesResponse()
     size = 0
-    end = request.ends[0] if request.ends else b""
+    end = request.ends[0] if request.ends else _NO_END
     async with aclosing(hash_keys(view, request.key, end, request.compact_revision, request.revision)) as keys:
         async for key_hash in keys:
             if len(response.ranges) >= KEYS_MAX or size >= KEYS_BYTES_MAX:

@@ -40,6 +40,7 @@ RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of it
 KEY_BYTES: Final = 100  # keys are truncated to this length in the log
 RETRY_SECONDS: Final = 1.0
 START_SECONDS: Final = 60.0  # timeout for peers' responses at startup; the member does not serve meanwhile
+_CURRENT_REVISION: Final = 0  # as the revision to hash
 
 
 @final
@@ -79,9 +80,9 @@ class Corruption:
             spawn(self._disarm())
 
         if config.corrupt_check_time:
-            spawn(self._run(config.corrupt_check_time, lambda: True))
+            spawn(self._run(config.corrupt_check_time, is_due=lambda: True))
         if config.compact_hash_check:
-            spawn(self._run(config.compact_hash_check_time, self._was_compacted))
+            spawn(self._run(config.compact_hash_check_time, is_due=self._was_compacted))
 
     # On every member
 
@@ -138,6 +139,7 @@ class Corruption:
             # Check for disk space first. The copy is stored next to the old state, and the member is down meanwhile.
             engine = self._replica.store.engine
             require_disk("repair this member", engine.path, engine.size_bytes())
+            # This raises unless a majority has the same data. The sources are chosen later, by the repair itself.
             await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
             repair.mark(self._replica.config.data_dir, request.reason, self._peers.table())
             self.damaged.set()
@@ -159,14 +161,14 @@ class Corruption:
     async def check_at_start(self) -> None:
         """Compare this member with the peers that respond in time. Raises StoreCorrupt if it must not serve."""
         try:
-            own = await self._hash_locally(0)
+            own = await self._hash_locally(_CURRENT_REVISION)
         except KvError as error:
             raise self._corruption_error("its rows are inconsistent") from error
 
         responses = await self._query_others(own.hash_revision, START_SECONDS)
         hashes = _comparable(own, responses)
         dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
-        agreeing = 1 + len(hashes) - len(dissenters)
+        agreeing = 1 + len(hashes) - len(dissenters)  # including this member
         log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
         if dissenters and agreeing <= len(self._peers.table()) // 2:
             names = ", ".join(sorted(dissenters))
@@ -192,7 +194,7 @@ class Corruption:
         return self._replica.store.compact_revision > self._compared_compact_revision
 
     async def compare(self) -> None:
-        """Compare all members, and raise an alarm for each that differs from the others."""
+        """Compare all members. Each that differs from the majority is repaired, or else gets an alarm."""
         replica = self._replica
         corrupt: set[int] = set()
         revision = replica.store.current_revision
@@ -214,19 +216,19 @@ class Corruption:
             corrupt |= differing(hashes, len(self._peers.table()))
             log.info("compared the members", revision=revision, members=len(hashes), corrupt=len(corrupt))
 
-        hashes = await self.tasks.compare()
-        corrupt |= differing(hashes, len(self._peers.table()))
+        task_hashes = await self.tasks.compare()
+        corrupt |= differing(task_hashes, len(self._peers.table()))
         if corrupt:
             await self._handle_corrupt(sorted(corrupt))
 
     async def _handle_corrupt(self, members: list[int]) -> None:
-        repairs = self._replica.config.repair_from_peers
+        may_repair = self._replica.config.repair_from_peers
         for member in members:
             log.error("member is corrupt", member=self._name(member))
-            if not repairs:
+            if not may_repair:
                 self._alarms.raise_alarm(AlarmType.CORRUPT, member)
         await self._log_differing_keys()
-        if repairs:
+        if may_repair:
             for member in members:
                 await self._repair_or_alarm(member)
 
@@ -247,11 +249,16 @@ class Corruption:
             log.warning("could not determine which keys differ", reason=error.message)
             return
         for member, keys in sorted(wrong.items()):
-            first = [ascii(key[:KEY_BYTES])[2:-1] for key in keys]
+            first = [_printable(key[:KEY_BYTES]) for key in keys]
             log.error("keys differ", member=self._name(member), first_keys=first)
 
     def _name(self, member: int) -> str:
-        return self._peers.name_of(member) if member else "unknown"
+        return "unknown" if member == NOBODY else self._peers.name_of(member)
+
+
+def _printable(key: bytes) -> str:
+    """Return the key as Python writes bytes, without the b'' around it."""
+    return ascii(key)[len("b'") : -len("'")]
 
 
 def _comparable(own: MemberHash, responses: dict[int, MemberHash | KvError]) -> dict[int, int]:

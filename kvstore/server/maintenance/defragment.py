@@ -55,27 +55,31 @@ class Defragmenter:
 
     async def _run(self) -> None:
         replica = self._replica
-        pruned = replica.store.first_revision
-        while self._compactor.done_revision < pruned:  # noqa: ASYNC110  # rows that still exist would be kept
+        # Wait until the rows of pruned history are deleted, since the merge would keep rows that still exist.
+        first_kept_revision = replica.store.first_revision
+        while self._compactor.done_revision < first_kept_revision:  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
         engine = replica.store.engine
         begun = replica.now()
-        before = engine.size_bytes()
+        bytes_before = engine.size_bytes()
         # The old files stay until the merged files are written, so the disk needs room for both. The estimate doubles
         # the size of the keys because small values are stored twice.
-        needed = min(before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
+        needed = min(bytes_before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable
 
-        log.info("defragmenting", bytes=before)
+        log.info("defragmenting", bytes=bytes_before)
         logged_at = begun
         await fail_async("defragBeforeMerge")
         async with engine.merging():
             await fail_async("defragWhileMerging")
+            # Stop early if a snapshot replaces the store's engine.
             while engine.merges_left and replica.store.engine is engine:
                 await asyncio.sleep(POLL_SECONDS)
                 if replica.now() - logged_at >= PROGRESS_SECONDS:
                     logged_at = replica.now()
                     log.info("still defragmenting", bytes=engine.size_bytes(), seconds=round(logged_at - begun, 1))
-        log.info("defragmented", bytes=engine.size_bytes(), before=before, seconds=round(replica.now() - begun, 3))
+        log.info(
+            "defragmented", bytes=engine.size_bytes(), before=bytes_before, seconds=round(replica.now() - begun, 3)
+        )

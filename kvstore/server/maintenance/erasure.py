@@ -12,6 +12,9 @@ the work needs no leader, and a member that was down does it when it returns.
 
 The two rows describe the database, so a snapshot includes them. The file describes this data directory, and names the
 state that it was written for. After a snapshot has replaced that state, the first four steps run again.
+
+Erasures are numbered from 1. `store.erasures` counts those that were requested, `store.erased` those that have passed
+step 1, and `Eraser.finished` those that have passed all steps.
 """
 
 import asyncio
@@ -54,7 +57,7 @@ ROOM_POLL_SECONDS: Final = 1.0
 # lagging member needs a snapshot, and the shipper needs a new base backup.
 CATCH_UP_SECONDS: Final = 5.0
 RESPONSE_SECONDS: Final = 1.5
-_TIMERS: Final = 256  # timers that are read at once
+_TIMERS_PER_READ: Final = 256  # timers that are read at once
 
 
 class _Finished(NamedTuple):
@@ -111,7 +114,7 @@ class Eraser:
     async def progress_of_all(self) -> list[ErasureProgress]:
         reports = await self._ask_all()
         for progress in reports:
-            progress.no_room = ""
+            progress.no_room = ""  # this field is only for `check_possible`
         return reports
 
     async def _ask_all(self) -> list[ErasureProgress]:
@@ -139,10 +142,10 @@ class Eraser:
             # Report no progress while a snapshot arrives: its sender may not have erased the values yet.
             progress.finished = 0
             progress.activity = "receiving a snapshot"
-        progress.no_room = self._no_room()
+        progress.no_room = self._disk_problem()
         return progress
 
-    def _no_room(self) -> str:
+    def _disk_problem(self) -> str:
         """Return an error message if the disk has no room for a second copy of the store, or "" if it has."""
         try:
             require_disk("erase history", self._folders.path, self._store.engine.size_bytes())
@@ -187,48 +190,55 @@ class Eraser:
         while True:
             await self._files_due.wait()
             self._files_due.clear()
-            number = store.erased
-            state = store.engine.path.name
-            if self.finished >= number:
+            erasure_number = store.erased
+            state_name = store.engine.path.name
+            if self.finished >= erasure_number:
                 continue
 
-            log.info("removing erased values from the files", erasure=number)
+            log.info("removing erased values from the files", erasure=erasure_number)
             await self._purge_log(shipper)
-            await self._scrub_store(compactor, number, state)
-            await self._wait_for_old_files(state)
-            if number != self._recorded.erasures and store.engine.path.name == state:
+            await self._scrub_store(compactor, erasure_number, state_name)
+            await self._wait_for_old_files(state_name)
+            # If the steps only run again because of a snapshot, the shipped log has been replaced already.
+            if erasure_number != self._recorded.erasures and self._is_in_use(state_name):
                 await self._replace_shipped_log(shipper)
 
             await fail_async("eraseBeforeFinish")
-            if store.engine.path.name == state:
-                await self._record_finished(number, state)
-                log.info("no file holds the erased values", erasure=number)
+            if self._is_in_use(state_name):
+                await self._record_finished(erasure_number, state_name)
+                log.info("no file holds the erased values", erasure=erasure_number)
             self._activity = ""
+
+    def _is_in_use(self, state_name: str) -> bool:
+        """Whether the store still has this directory, and so no snapshot has replaced the state."""
+        return self._store.engine.path.name == state_name
 
     async def _purge_log(self, shipper: LogShipper) -> None:
         """Delete the Raft log's current files, after giving lagging members and the shipper time to read them."""
         replica = self._replica
         store = self._store
         self._activity = "deleting the Raft log's files"
-        await replica.node.seal_log()
+        await replica.node.seal_log()  # later entries go to a new file
 
         deadline = replica.now() + CATCH_UP_SECONDS
-        durable = 0
-        while (last := self._storage.sealed_index) is not None:
-            if durable < last <= store.applied_index:
-                durable = await store.flush()
+        flushed_index = 0
+        # The sealed files end at `sealed_index`. They can go once the store has flushed the entries up to there.
+        while (sealed_index := self._storage.sealed_index) is not None:
+            if flushed_index < sealed_index <= store.applied_index:
+                flushed_index = await store.flush()
             if replica.now() >= deadline:
-                await replica.node.compact(durable)
-            elif replica.node.status().replicated_index >= last:
-                await shipper.compact(durable)
+                await replica.node.compact(flushed_index)
+            elif replica.node.status().replicated_index >= sealed_index:
+                await shipper.compact(flushed_index)  # unlike `node.compact`, this keeps unshipped entries
             if self._storage.sealed_index is not None:
                 await asyncio.sleep(POLL_SECONDS)
-        await replica.node.compact(0)  # wait for any other log compaction that is still deleting the files
+        # Index 0 compacts nothing. The call waits for any other log compaction that is still deleting the files.
+        await replica.node.compact(0)
 
-    async def _scrub_store(self, compactor: Compactor, number: int, state: str) -> None:
+    async def _scrub_store(self, compactor: Compactor, erasure_number: int, state_name: str) -> None:
         store = self._store
-        scrubbed = int.from_bytes(store.get(schema.META_SCRUBBED) or b"", "big")
-        if scrubbed >= number:
+        scrubbed = int.from_bytes(store.get(schema.META_SCRUBBED) or b"", "big")  # 0 if the row is missing
+        if scrubbed >= erasure_number:
             return
 
         self._activity = "rewriting the store's files"
@@ -240,14 +250,14 @@ class Eraser:
         await self._wait_for_room()
 
         await fail_async("eraseBeforeScrub")
-        if store.engine.path.name == state and await scrub(store):
+        if self._is_in_use(state_name) and await scrub(store):
             batch = store.engine.batch()
-            batch.put(schema.META_SCRUBBED, schema.pack_u64(number))
+            batch.put(schema.META_SCRUBBED, schema.pack_u64(erasure_number))
             store.write(batch)
             await store.flush()
 
     async def _wait_for_room(self) -> None:
-        while problem := self._no_room().removeprefix("etcdserver: "):
+        while problem := self._disk_problem().removeprefix("etcdserver: "):
             if not self._problem:
                 log.warning("cannot finish an erasure yet", reason=problem)
             self._problem = problem
@@ -261,23 +271,25 @@ class Eraser:
         serials = list[int]()
         with closing(store.view()) as view:
             timers = view.scan(schema.TASK + TIMERS, schema.TASK + timers_until(store.last_entry_time))
-            while rows := timers.rows(_TIMERS):
-                serials += [int(value[1:]) for _, value in rows if value.startswith(JOURNAL)]
+            while rows := timers.rows(_TIMERS_PER_READ):
+                # The value of such a timer is JOURNAL, followed by the journal's serial number in decimal.
+                serials += [int(value.removeprefix(JOURNAL)) for _, value in rows if value.startswith(JOURNAL)]
                 await budget.pause_if_spent()
         for serial in serials:
-            while read_entries(TaskRows(store), serial, 0, 0):  # noqa: ASYNC110
+            # This reads at most one entry, only to see whether the journal still exists.
+            while read_entries(TaskRows(store), serial, after=0, bytes_max=0):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
 
-    async def _wait_for_old_files(self, state: str) -> None:
+    async def _wait_for_old_files(self, state_name: str) -> None:
         """Wait until the snapshots, backups and reads that began earlier have removed their files.
 
         A download whose client has stopped reading removes its files too (services/downloads.py).
         """
         waiting = self._old_files()
-        while waiting and self._store.engine.path.name == state:
+        while waiting and self._is_in_use(state_name):
             self._activity = f"waiting for a snapshot, backup or read that uses {min(waiting)}"
             await asyncio.sleep(POLL_SECONDS)
-            waiting &= self._old_files()
+            waiting &= self._old_files()  # files that appear later do not count
 
     async def _replace_shipped_log(self, shipper: LogShipper) -> None:
         self._activity = "replacing the shipped log in its --backup-dir"
@@ -300,11 +312,11 @@ class Eraser:
     def _read_finished(self) -> _Finished:
         if self._store.erasures:
             with suppress(OSError, ValueError):  # if the file is missing or unreadable, the steps run again
-                number, state = (self._folders.path / FINISHED_FILE).read_text(encoding="ascii").split()
-                return _Finished(int(number), state)
+                erasure_number, state_name = (self._folders.path / FINISHED_FILE).read_text(encoding="ascii").split()
+                return _Finished(int(erasure_number), state_name)
         return _Finished()
 
-    async def _record_finished(self, number: int, state: str) -> None:
+    async def _record_finished(self, erasure_number: int, state_name: str) -> None:
         path = self._folders.path / FINISHED_FILE
-        await in_thread(lambda: path.write_text(f"{number} {state}\n", encoding="ascii"))
-        self._recorded = _Finished(number, state)
+        await in_thread(lambda: path.write_text(f"{erasure_number} {state_name}\n", encoding="ascii"))
+        self._recorded = _Finished(erasure_number, state_name)

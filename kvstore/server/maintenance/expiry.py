@@ -3,6 +3,9 @@
 No request waits for the deletion, because requests already treat an expired key as absent. So while clients write, the
 proposals are kept small, and write latency stays the same however many keys expire at once. Each proposal may delete
 one extra key for each TTL created since the previous proposal, so the deletions keep up with any write rate.
+
+Each TTL has a *deadline row*, and these rows sort by time. A TTL is *cancelled* if its key was deleted or no longer has
+a TTL; its row then stays behind.
 """
 
 import asyncio
@@ -21,12 +24,12 @@ SECOND: Final = 1_000_000_000
 POLL_SECONDS: Final = 0.1
 # Minimum time between proposals when there is no backlog, so that one log entry can delete several keys.
 GATHER_SECONDS: Final = 0.02
-REFUSED_SECONDS: Final = 1.0
+REFUSED_SECONDS: Final = 1.0  # the pause after a failed proposal
 BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each write in flight by 0.5 ms
 # The time between proposals under load. It is long enough that most log entries contain no deletion, and so can be
 # applied on the fast path.
 BUSY_SECONDS: Final = 0.02
-IDLE_KEYS: Final = 128
+IDLE_KEYS: Final = 128  # keys per proposal on an idle cluster
 IDLE_SECONDS: Final = 0.1  # the cluster counts as idle after this long without another request
 BATCH_SECONDS: Final = 0.004  # minimum time between proposals on an idle cluster
 
@@ -45,8 +48,8 @@ class KeyExpiry:
         self._store = replica.store
         self._knows_time = knows_time
         # Counters as of the last proposal: TTLs created, and requests applied.
-        self._created = self._requests = 0
-        self._busy_at = 0.0
+        self._ttls_created = self._requests_applied = 0
+        self._busy_at = 0.0  # when another request was last noticed
 
     def _is_in_charge(self) -> bool:
         return self._store.deadlines.is_used and self._replica.leads and self._knows_time()
@@ -67,31 +70,32 @@ class KeyExpiry:
     async def _delete_due(self) -> None:
         store = self._store
         now = self._replica.now
-        self._created = store.deadlines.created
+        self._ttls_created = store.deadlines.created
         while self._is_in_charge():
             began = now()
             if not await self._propose(KeysExpiry(limit=self._next_limit())):
                 return
             if store.deadlines.earliest(store.last_entry_time) > store.last_entry_time:
-                return
-            rest = BUSY_SECONDS if self._is_busy(began) else BATCH_SECONDS
-            await asyncio.sleep(max(began + rest - now(), 0))
+                return  # no expired key is left
+            interval = BUSY_SECONDS if self._is_busy(began) else BATCH_SECONDS
+            await asyncio.sleep(max(began + interval - now(), 0))
 
     def _is_busy(self, now: float) -> bool:
         return now < self._busy_at + IDLE_SECONDS
 
     def _next_limit(self) -> int:
-        """Return how many keys the next proposal may delete."""
+        """Note the load since the last proposal, and return how many keys the next one may delete."""
         now = self._replica.now()
         created = self._store.deadlines.created
+        # `seen` has the sequence number of each member's last applied request, so the sum grows with every request.
         requests = sum([sequence for _, sequence in self._store.seen.values()])
-        if requests != self._requests + 1:  # a request other than our own last proposal was applied
+        if requests != self._requests_applied + 1:  # a request other than our own last proposal was applied
             self._busy_at = now
 
         keys = BUSY_KEYS if self._is_busy(now) else IDLE_KEYS
-        keys += max(created - self._created, 0)
-        self._requests = requests
-        self._created = created
+        keys += max(created - self._ttls_created, 0)
+        self._requests_applied = requests
+        self._ttls_created = created
         return min(keys, EXPIRED_KEYS_MAX)
 
     async def _propose(self, request: KeysExpiry) -> bool:
@@ -129,11 +133,11 @@ class KeyExpiry:
         cancelled = []
         for row in store.scan(first, schema.after(schema.DEADLINE)).keys(SWEEP_KEYS):
             _, key = split_deadline(row)
-            next_row = row + b"\0"
+            next_row = row + b"\0"  # the smallest row after this one
             kv = store.get_latest(key)
             if kv is None or store.deadline_of(key, kv) == NEVER:
                 cancelled.append(key)
-            size += len(kv or key)
+            size += len(kv or key)  # the bytes that were read; `kv` is None for a deleted key
             if size > SWEEP_BYTES:
                 break
         return cancelled, next_row

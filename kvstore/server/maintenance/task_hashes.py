@@ -31,14 +31,14 @@ _HASH: Final = Struct(">I")
 
 async def hash_tasks(view: ReadView) -> int:
     budget = view.budget()
-    value = 0
+    checksum = 0
     for kind in (schema.TASK, schema.RECEIPT, schema.QUOTA, schema.TTL, schema.DEADLINE):
         scan = view.scan(kind, schema.after(kind))
         while rows := scan.rows(_CHUNK):
             for row, content in rows:
-                value = crc32(content, crc32(row, value))
+                checksum = crc32(content, crc32(row, checksum))
             await budget.pause_if_spent()
-    return value
+    return checksum
 
 
 @final
@@ -69,7 +69,7 @@ class TaskHashes:
         """Return this member's hash as of the log entry `mark`. Raises KvError if a newer mark has been applied."""
         hashing = self._hashing.get(mark)
         if hashing is not None:
-            await asyncio.wait([hashing])
+            await asyncio.wait([hashing])  # unlike `await hashing`, this does not raise if the task is cancelled
         if hashing is None or hashing.cancelled():
             raise TIMEOUT.fresh()
         return hashing.result()
@@ -97,4 +97,5 @@ class TaskHashes:
             answer = await self._calls.ask(member, HASH_TASKS, _MARK.pack(mark), RESPONSE_SECONDS)
         except KvError:
             return None
-        return int(_HASH.unpack(answer)[0])
+        [checksum] = _HASH.unpack(answer)
+        return int(checksum)

@@ -9,6 +9,9 @@ new member that repeats its request gets the same ID until it has started.
 If clients must authenticate, new members must too, since a member sees every key. They present either a certificate,
 which the peer port verifies, or the token of an invitation. The state holds only the token's hash, so that every leader
 can check it. The token determines the new member's ID. IDs are never reused, so a token works only once.
+
+A *ticket* is a random text in the join request. The new member also returns it when it is called back, which proves
+that the URL leads to the same process.
 """
 
 import secrets
@@ -85,8 +88,8 @@ class Admission:
         return JoinResponse(member_id=member_id, view=self._peers.view()).SerializeToString()
 
     async def invite(self, seconds: int) -> str:
-        """Return a token that lets one new member join within `seconds`. Raises KvError."""
-        publish = self._peers.publication()
+        """Return a token that lets one new member join within `seconds` (0: INVITED_SECONDS). Raises KvError."""
+        publish = self._peers.publication()  # an invitation enters the log as part of a MemberPublish
         if not 0 <= seconds <= INVITED_SECONDS_MAX:
             raise _refused(f"an invitation can be valid for at most {INVITED_SECONDS_MAX // 86400} days")
         now = self._replica.agreed_time() // 1_000_000_000
@@ -116,7 +119,7 @@ class Admission:
             )
 
     async def _forward(self, request: JoinRequest) -> bytes:
-        if request.forwarded:
+        if request.forwarded:  # a request is forwarded only once, so that it cannot circle
             raise NOT_LEADER.fresh()
         request.forwarded = True
         try:
@@ -139,7 +142,7 @@ class Admission:
                 f"--initial-advertise-peer-urls, --listen-peer-urls or the firewall ({reason})"
             ) from None
 
-        if view.cluster_id:
+        if view.cluster_id:  # a process that waits to join has no cluster id
             is_own = view.cluster_id == self._replica.cluster_id
             cluster = "this cluster" if is_own else f"another cluster, {view.cluster_id:x}"
             raise _refused(

@@ -46,7 +46,7 @@ async def join(config: ServerConfig, channel_factory: ChannelFactory, server_fac
             f"--join={','.join(config.join)} is this member's own address; give the address of another member"
         )
 
-    ticket = secrets.token_hex(16)
+    ticket = secrets.token_hex(16)  # identifies this process when the leader calls back
     request = JoinRequest(
         name=config.name, peer_urls=own_urls, ticket=ticket, token=config.join_token
     ).SerializeToString()
@@ -63,7 +63,7 @@ async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: 
     flag = "--join" if config.join else "--initial-cluster"
     urls = config.join or tuple(other_peer_urls(config))
     views = await look(urls, channel_factory)
-    clusters = [view.cluster_id for view in views.values() if view.cluster_id]
+    clusters = [view.cluster_id for view in views.values() if view.cluster_id]  # a peer without data reports 0
     if clusters and cluster_id not in clusters:
         raise JoinRefused(
             f"data directory {config.data_dir} belongs to cluster {cluster_id:x}, but {flag}={','.join(urls)} "
@@ -122,7 +122,7 @@ async def serve_identity(
         await server.start()
         yield
     finally:
-        await server.stop(None)
+        await server.stop(None)  # without a grace period
 
 
 async def _request_admission(urls: list[str], request: bytes, channel_factory: ChannelFactory) -> JoinResponse:
@@ -151,7 +151,7 @@ def _decode_response(answer: bytes) -> JoinResponse:
     """Decode and validate the response to Join. Raises KvError."""
     try:
         response = JoinResponse.FromString(answer)
-        ReportedMembers(response.view)
+        ReportedMembers(response.view)  # raises ValueError if the member list is invalid
     except (DecodeError, ValueError) as error:
         raise KvError(Code.INTERNAL, f"invalid response: {error}") from None
     return response
@@ -160,7 +160,7 @@ def _decode_response(answer: bytes) -> JoinResponse:
 async def _explain_failure(url: str, error: KvError, channel_factory: ChannelFactory) -> str:
     """Explain to the operator why the member at `url` did not admit this one."""
     if error.code is Code.UNIMPLEMENTED:
-        if await look((url,), channel_factory):
+        if await look((url,), channel_factory):  # it serves Members, but not Join
             return "that process is itself waiting to join a cluster"
         return (
             "this is a client address or belongs to another program; use one from the PEER ADDRS column of "

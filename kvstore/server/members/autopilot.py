@@ -85,7 +85,7 @@ class Autopilot:
         learners = [member for member in members if member.is_learner]
         voters = [member for member in members if not member.is_learner]
         unreachable = _unreachable(voters)
-        surplus = _describe_surplus(voters, target)
+        surplus = _describe_surplus(voters, target)  # empty unless there are too many voters
 
         plans = [self._plan_unreachable(now, voter, surplus) for voter in unreachable]
         if surplus and not unreachable:
@@ -127,12 +127,13 @@ class Autopilot:
         return now - self._unreachable_since.get(voter.id, now) >= self._replace_after
 
     def _plan_unreachable(self, now: float, voter: Seen, surplus: str) -> Plan:
+        """Plan for a voter that does not respond. `surplus` says that there are too many voters, or is empty."""
         if voter.is_reached:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
 
         seconds = now - self._unreachable_since[voter.id]
         seconds_left = self._replace_after - seconds
-        if not self._replace_after:
+        if not self._replace_after:  # automatic replacement is off
             text = "stays a voter"
         elif surplus and seconds_left > 0:
             text = f"stays a voter for {seconds_left:.0f} s, then becomes a learner, as {surplus}"
@@ -159,6 +160,7 @@ class Autopilot:
         zones = [voter.zone for voter in voters]
 
         def demotion_rank(voter: Seen) -> tuple[bool, int, bool]:
+            """The voter with the highest rank is demoted. Earlier items of the tuple weigh more."""
             is_lagging = voter.id not in self.keeps_up
             can_be_promoted_again = voter.vote_after > 0
             return is_lagging, zones.count(voter.zone), can_be_promoted_again
@@ -211,8 +213,8 @@ class Autopilot:
 
     def _no_room(self, learner: Seen, voters: list[Seen], target: int) -> str:
         """Return why no voter should be added, or "" if one may be."""
-        has_enough = len(voters) >= (target or self._voters_max)
-        rebalances_zones = len(voters) == target and _spreads(learner, voters)
+        has_enough = len(voters) >= (target or self._voters_max)  # a target of 0 means that none is set
+        rebalances_zones = len(voters) == target and _improves_spread(learner, voters)
         if has_enough and not rebalances_zones:
             limit = f", and {target} are wanted" if target else " (--voters-max)"
             return f"is a standby learner: there are {len(voters)} voters{limit}"
@@ -228,7 +230,7 @@ def _unreachable(voters: list[Seen]) -> list[Seen]:
     return [voter for voter in voters if not voter.answers]
 
 
-def _spreads(learner: Seen, voters: list[Seen]) -> bool:
+def _improves_spread(learner: Seen, voters: list[Seen]) -> bool:
     """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
     if not learner.zone:
         return False

@@ -42,8 +42,8 @@ class AutopilotLoop:
         self._failure_detector = failure_detector
         self._autopilot = self._new_autopilot()
         self._priority = LeaderPriority(replica.config.leader_priority)
-        self._applied = 0  # this member's applied index at the previous poll
-        self._term = 0
+        self._applied_at_last_poll = 0  # this member's applied index at the previous poll
+        self._term = 0  # the term of the autopilot's observations, which a new term discards
         self.plans: list[Plan] = []  # the plans of the last poll; empty while another member leads
 
     def successor(self) -> NodeId:
@@ -70,37 +70,37 @@ class AutopilotLoop:
         """Poll the members once, make new plans, and act on them."""
         replica = self._replica
         members = self._peers.table()
-        voter_target = replica.cluster.voters_wanted()
+        voter_target = replica.cluster.voters_wanted()  # 0 if none is set
         views = await query_members(self._calls, self._peers, self._members_to_query(members, voter_target))
 
         status = replica.node.status()
         if status.term != self._term:
             self._term = status.term
             self._autopilot = self._new_autopilot()
-        seen = []
+        observed = []
         for member in members:
             if member.id in status.progress:
-                seen.append(self._observe(member, status.progress[member.id].match_index, views.get(member.id)))
-        self._applied = replica.store.applied_index
+                observed.append(self._observe(member, status.progress[member.id].match_index, views.get(member.id)))
+        self._applied_at_last_poll = replica.store.applied_index
 
-        voter_plans = self._autopilot.look(replica.now(), status.last_index, seen, voter_target)
-        leader_plans = self._priority.look(replica.now(), status.term, seen, self._autopilot.keeps_up)
+        voter_plans = self._autopilot.look(replica.now(), status.last_index, observed, voter_target)
+        leader_plans = self._priority.look(replica.now(), status.term, observed, self._autopilot.keeps_up)
         self.plans = leader_plans + voter_plans
         if replica.config.autopilot:
-            await self._act(seen)
+            await self._act(observed)
 
     def _members_to_query(self, members: list[Member], voter_target: int) -> list[int]:
         """Learners are always queried. Voters are queried only if one of them may be demoted or made the leader."""
         has_priorities = any(self._peers.priority_of(member.id) for member in members)
         if not voter_target and not has_priorities:
             members = [member for member in members if member.is_learner]
-        started = [member.id for member in members if member.name]
+        started = [member.id for member in members if member.name]  # a member gets its name at its first start
         return [member for member in started if self._peers.connected_since(member) is not None]
 
     def _observe(self, member: Member, match_index: int, view: MemberView | None) -> Seen:
         """Combine what the leader knows of a member with `view`, which is the member's own report, if there is one."""
         peers = self._peers
-        unfit = self._unfit(member.id, view)
+        unfit = self._why_unfit(member.id, view)
         if view is None:
             view = MemberView(leader_priority=peers.priority_of(member.id), chosen_term=peers.chosen_term)
         return Seen(
@@ -119,7 +119,7 @@ class AutopilotLoop:
             chosen_term=view.chosen_term,
         )
 
-    def _unfit(self, member: int, view: MemberView | None) -> str:
+    def _why_unfit(self, member: int, view: MemberView | None) -> str:
         """Return why a member should not become the leader now, or "" if it may."""
         if view is None:
             return "it does not respond"
@@ -132,12 +132,12 @@ class AutopilotLoop:
         if any(alarm.memberID == member for alarm in read_alarms(self._replica.store)):
             return "it has an alarm"
         # A member that is behind in applying the log could not serve clients as the leader.
-        return "it is catching up" if view.index < self._applied else ""
+        return "it is catching up" if view.index < self._applied_at_last_poll else ""
 
-    async def _act(self, seen: list[Seen]) -> None:
+    async def _act(self, observed: list[Seen]) -> None:
         """Change the voters if a plan says so. Only otherwise may leadership be transferred."""
         changes = [plan for plan in self.plans if plan.promote or plan.demote]
-        voters = {member.id: member.answers for member in seen if not member.is_learner}
+        voters = {member.id: member.answers for member in observed if not member.is_learner}
         for plan in changes:
             await self._carry_out(plan, voters)
         if changes or self._peers.is_stopping:

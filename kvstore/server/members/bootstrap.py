@@ -7,6 +7,10 @@
 The result is one cluster or none, because two clusters would each need the promise of a member of the other. An initial
 member that restarts keeps its promise. A member that has lost its promise has lost its disk, and a member that is not
 on the list never makes one; both wait for the cluster and then join it.
+
+A member list, and so a promise, has the form of --initial-cluster: "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380". An
+empty promise means that none has been made. A `Founder` is what a member tells the others about its settings and its
+promise.
 """
 
 import asyncio
@@ -55,7 +59,7 @@ async def agree_on_members(
 
     Returns None if there is an existing cluster to join. There is no timeout. Raises JoinRefused.
     """
-    ticket = secrets.token_hex(16)
+    ticket = secrets.token_hex(16)  # by this, the member recognises its own response among those of --join
     own = Founder(
         name=config.name,
         addresses=sorted(config.join),
@@ -65,7 +69,7 @@ async def agree_on_members(
     if own.promise and own.name not in dict(members_of(own.promise)):
         raise JoinRefused(f"this member has promised to bootstrap {own.promise}, where it has a different --name")
 
-    logged = ""
+    logged_reason = ""
     async with serve_identity(config, server_factory, ticket, own):
         while True:
             views = await look(config.join, channel_factory)
@@ -79,12 +83,12 @@ async def agree_on_members(
                 raise JoinRefused(step.text)
             if step.action is Action.PROMISE:
                 _write_promise(config.data_dir, step.text)
-                own.promise = step.text
+                own.promise = step.text  # the peer port serves `own`, so the others now see the promise
                 continue
 
-            if step.text != logged:
-                logged = step.text
-                log.info("waiting to bootstrap the cluster", reason=logged)
+            if step.text != logged_reason:
+                logged_reason = step.text
+                log.info("waiting to bootstrap the cluster", reason=logged_reason)
             await asyncio.sleep(POLL_SECONDS)
 
 
@@ -136,13 +140,13 @@ def _step_beside_cluster(own: Founder, clusters: Mapping[int, str], may_restore:
     """
     if not own.promise:
         return Step(Action.JOIN)
-    promised = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
-    if promised in clusters or may_restore:
+    promised_id = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
+    if promised_id in clusters or may_restore:
         return Step(Action.BOOTSTRAP, own.promise)  # the cluster exists, so all initial members have promised
-    other, url = list(clusters.items())[-1]
+    other_id, url = list(clusters.items())[-1]  # any of them serves as the example
     return Step(
         Action.REFUSE,
-        f"this member has promised to bootstrap {own.promise}, but {url} belongs to another cluster, {other:x}; "
+        f"this member has promised to bootstrap {own.promise}, but {url} belongs to another cluster, {other_id:x}; "
         "to join that cluster use an empty --data-dir",
     )
 

@@ -9,6 +9,8 @@ clock. So a new leader already has the readings, and a failover does not wait fo
 
 A member that has just started does not know how long the cluster was down. If it leads before it has seen a fresh
 entry, it holds its first entry back until a majority agrees on the time, or for START_SECONDS.
+
+All times are in nanoseconds, unless their names say otherwise.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ log = structlog.get_logger(__name__)
 SECOND: Final = 1_000_000_000
 TICK_SECONDS: Final = 0.25
 STARTING_TICK_SECONDS: Final = 0.05  # replaces TICK_SECONDS until this member knows the time
-ASK_SECONDS: Final = 2.0
+ASK_SECONDS: Final = 2.0  # the time between two readings of a voter's clock
 RESPONSE_SECONDS: Final = 1.0
 READING_NS: Final = 10 * SECOND  # how long a reading of a peer's clock stays valid
 START_SECONDS: Final = 2.0
@@ -46,7 +48,7 @@ NO_AGREEMENT: Final = KvError(
 )
 
 
-class _Reading(NamedTuple):
+class _ClockReading(NamedTuple):
     """A reading of a peer's clock, which showed `wall` at some moment between two local monotonic times."""
 
     wall: int
@@ -73,21 +75,23 @@ class Clocks:
         self._features = features
         self._monotonic = monotonic
         self._entry_clock = EntryClock(monotonic)
-        self._readings: dict[int, _Reading] = {}
+        self._readings: dict[int, _ClockReading] = {}
         self._in_flight: set[int] = set()  # members to which a request is in flight
         self._queries = Background()
         self._knows_time = False  # whether this member has learnt the time since it started
         self._ready_term = 0  # the last term in which this member became ready to create entries as the leader
-        self._waiting_since: float | None = None
+        self._waiting_since: float | None = None  # when this leader began to wait for an agreement on the time
         self._skewed: set[int] = set()  # members whose skew has been logged
         self._was_ahead = False
+        self._voters: list[int] = []
+        self._correction = 0  # the log time minus the cluster time
         calls.methods[CLOCK] = self._answer
         self.refresh()
 
     def refresh(self) -> None:
         """Reread the voters and the operators' time corrections from the store."""
         self._voters = [voter.id for voter in self._peers.voters()]
-        self._offset = read_offset(self._replica.store)
+        self._correction = read_offset(self._replica.store)
 
     def saw_fresh_entry(self) -> None:
         """Record that this member has applied an entry created after its start, and so knows the current time."""
@@ -103,7 +107,7 @@ class Clocks:
         """Estimate the current log time. Works on any member, even one that has not caught up."""
         if self._knows_time and self._replica.leads:
             return self.stamp()
-        bounds = self._bounds(self._offset)
+        bounds = self._bounds(self._correction)
         if bounds is None:
             return self.stamp()
         return max(self.stamp(), bounds.earliest)
@@ -116,23 +120,24 @@ class Clocks:
         """
         if self._knows_time:
             return self.stamp()
-        return max(self.stamp(), self.agreed_time() + self._offset)
+        return max(self.stamp(), self.agreed_time() + self._correction)
 
     def _steer(self) -> None:
+        """Move the clock of the log entries towards the time that the voters confirm."""
         self.stamp()  # advance the entry clock to the time of the last applied entry
-        bounds = self._bounds(self._offset)
+        bounds = self._bounds(self._correction)
         if bounds is not None:
             self._entry_clock.steer(bounds, self._led_term())
 
     def cluster_time(self) -> int:
-        return self.log_time() - self._offset
+        return self.log_time() - self._correction
 
     def agreed_time(self) -> int:
         """Return the time that a majority of the voters' clocks confirms.
 
         Without a majority, return the earlier of the cluster time and this member's wall clock.
         """
-        bounds = self._bounds(0)
+        bounds = self._bounds(offset=0)
         if bounds is None:
             wall = self._replica.wall_clock()
             return min(wall, self.cluster_time()) if self._knows_time else wall
@@ -142,15 +147,16 @@ class Clocks:
 
     @property
     def is_agreed(self) -> bool:
-        bounds = self._bounds(0)
+        bounds = self._bounds(offset=0)
         return bounds is not None and bounds.is_agreed
 
     def skews(self) -> dict[int, int]:
         """Return how far each clock is ahead of the agreed time, for this member and every measured peer."""
         agreed = self.agreed_time()
-        return {member: wall - agreed for member, wall in self._walls().items()}
+        return {member: wall - agreed for member, wall in self._wall_clocks().items()}
 
-    def _walls(self) -> dict[int, int]:
+    def _wall_clocks(self) -> dict[int, int]:
+        """Estimate what the wall clocks show now, by member."""
         own = self._replica.wall_clock()
         now = self._monotonic()
         walls = {member: reading.at(now, own) for member, reading in self._readings.items()}
@@ -158,10 +164,14 @@ class Clocks:
         return walls
 
     def _voter_clocks(self, offset: int) -> list[int]:
-        walls = self._walls()
+        walls = self._wall_clocks()
         return [walls[voter] + offset for voter in self._voters if voter in walls]
 
     def _bounds(self, offset: int) -> Bounds | None:
+        """Return the range of times that a majority of the voters' clocks confirms, or None with too few readings.
+
+        `offset` is added to each clock: 0 gives wall clock times, and `_correction` gives log times.
+        """
         return Bounds.of(self._voter_clocks(offset), len(self._voters))
 
     def _led_term(self) -> int:
@@ -174,7 +184,10 @@ class Clocks:
     # The first entry after a start
 
     def is_ready(self) -> bool:
-        """Whether this leader knows the time well enough to create a log entry."""
+        """Whether this leader knows the time well enough to create a log entry.
+
+        In a new term, this first sets the entry clock from the voters' clocks.
+        """
         if self._ready_term != self._replica.node.term and self._led_term():
             self.refresh()
             self._steer()
@@ -193,14 +206,15 @@ class Clocks:
         applied_time = self._replica.store.last_entry_time
         if self._waiting_since is None:
             self._waiting_since = now
-        clocks = self._voter_clocks(self._offset)
+        clocks = self._voter_clocks(self._correction)
         if len(clocks) < len(self._voters) and now < self._waiting_since + START_SECONDS:
             return False
 
         log.warning("no majority confirms the time", clocks=len(clocks), voters=len(self._voters))
+        # A minority's clocks are used only in a new cluster, which has no earlier entry to continue from.
         if len(clocks) > len(self._voters) // 2 or not applied_time:
             plausible = [clock for clock in clocks if clock >= applied_time - BEHIND_NS]
-            self._entry_clock.stamp(min(plausible, default=0))
+            self._entry_clock.stamp(min(plausible, default=0))  # advances the entry clock; 0 does not move it
         return True
 
     # Measuring
@@ -222,12 +236,12 @@ class Clocks:
     def _tick(self) -> None:
         oldest = self._monotonic() - READING_NS
         self._readings = {member: reading for member, reading in self._readings.items() if reading.sent_at >= oldest}
-        self._offset = read_offset(self._replica.store)
+        self._correction = read_offset(self._replica.store)
         self._steer()
         if not self._knows_time and self._replica.leads:
-            self._replica.node.wake()
+            self._replica.node.wake()  # so that the waiting first entry tries `is_ready` again
         # Without the readings of a majority, it is unknown whose clock is wrong.
-        if self._knows_time and self._bounds(0) is not None:
+        if self._knows_time and self._bounds(offset=0) is not None:
             self._log_skews()
             self._warn_if_ahead()
 
@@ -246,7 +260,7 @@ class Clocks:
         finally:
             self._in_flight.discard(member)
         if isinstance(response, ClockResponse):
-            self._readings[member] = _Reading(response.wall, sent_at, self._monotonic())
+            self._readings[member] = _ClockReading(response.wall, sent_at, self._monotonic())
 
     async def _answer(self, _request: bytes) -> bytes:
         return ClockResponse(wall=self._replica.wall_clock()).SerializeToString()
@@ -288,9 +302,9 @@ class Clocks:
             return 0
 
         await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
-        before = self._offset
+        correction_before = self._correction
         command = TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()
-        log.info("set the cluster's time back", seconds=(self._offset - before) // SECOND, user=user)
-        return self._offset - before
+        log.info("set the cluster's time back", seconds=(self._correction - correction_before) // SECOND, user=user)
+        return self._correction - correction_before

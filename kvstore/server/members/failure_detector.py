@@ -33,6 +33,7 @@ class FailureDetector:
         self._replica = replica
         self._calls = calls
         self._peers = peers
+        # A higher incarnation overrides what was said of a member, so each start begins above all earlier ones.
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
         self._sending = Background()

@@ -46,7 +46,7 @@ REMINDER_SECONDS: Final = 3600.0
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
 BOOTSTRAP_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
 
-_NEWEST: Final = FeatureLevel(level=schema.LEVEL_NEWEST).SerializeToString()
+_RAISE_TO_NEWEST: Final = FeatureLevel(level=schema.LEVEL_NEWEST).SerializeToString()
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +96,7 @@ class FeatureGate:
 
     @property
     def has_level(self) -> bool:
+        """Whether the cluster is at the newest feature level."""
         return self._replica.store.feature_level >= schema.LEVEL_NEWEST
 
     # Checking a feature
@@ -136,7 +137,7 @@ class FeatureGate:
             return True
         if self._replica.now() >= self._poll_at:
             self._poll_at = self._replica.now() + RETRY_SECONDS
-            self.when_enabled(feature, lambda: None, lambda _: None)
+            self.when_enabled(feature, proceed=lambda: None, refuse=lambda _: None)
         return False
 
     async def _check_members(self, feature: Feature) -> None:
@@ -145,6 +146,7 @@ class FeatureGate:
         if self.has_level:
             return
 
+        # A member gets its name at its first start.
         started = [member.id for member in self._other_members() if member.name]
         views = await query_members(self._calls, self._peers, started)
         for member, view in views.items():
@@ -156,7 +158,8 @@ class FeatureGate:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
             if not feature.is_reported(view):
                 raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
-            if view.held_level and feature.is_reported is _supports_newest_level:
+            raises_level = feature.is_reported is _supports_newest_level  # see `check_raising`
+            if view.held_level and raises_level:
                 raise _hold_refusal(feature, name)
 
     def _other_members(self) -> list[Member]:
@@ -194,7 +197,7 @@ class FeatureGate:
         The caller must have checked that `user` may do what needs the level.
         """
         if self._replica.store.feature_level < level:
-            await self.catch_up()
+            await self.catch_up()  # the log may already hold a higher level
         if self._replica.store.feature_level >= level:
             return
         await self.check_raising(name)
@@ -202,29 +205,29 @@ class FeatureGate:
             details = {"level": schema.LEVEL_NEWEST, "needed_for": name}
             caller = {"user": user} if user else {}
             with recording("RaiseFeatureLevel", request=details, **caller):
-                await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
+                await self._replica.propose_one(Op.FEATURE_LEVEL, _RAISE_TO_NEWEST)
             log.info("raised the feature level", feature_level=schema.LEVEL_NEWEST, user=user, needed_for=name)
 
     def hold_back(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that the cluster's level allows. The others are proposed once it has been raised."""
         cluster_level = self._replica.store.feature_level
         allowed = []
-        delayed: dict[tuple[int, str, str], list[Proposal]] = {}
+        delayed: dict[tuple[int, str, str], list[Proposal]] = {}  # by (level, feature, user)
         for proposal in proposals:
             level = 0
-            name = ""
-            is_tagged = bool(proposal.idempotency_tag)
-            tag_needs_level = is_tagged and cluster_level < schema.LEVEL_WRITES
+            feature_name = ""
+            has_idempotency_key = bool(proposal.idempotency_tag)
+            tag_needs_level = has_idempotency_key and cluster_level < schema.LEVEL_WRITES
             if proposal.op in (Op.TASK, Op.KEYS, Op.QUOTA) or tag_needs_level:
                 with suppress(DecodeError):  # apply reports a malformed request
-                    level, name = needed_level(proposal.decode(), is_tagged)
+                    level, feature_name = needed_level(proposal.decode(), has_idempotency_key)
             if level <= cluster_level:
                 allowed.append(proposal)
             else:
-                delayed.setdefault((level, name, proposal.user), []).append(proposal)
+                delayed.setdefault((level, feature_name, proposal.user), []).append(proposal)
 
-        for (level, name, _), waiting in delayed.items():
-            self._background.start(self._raise_for(waiting, name, level))
+        for (level, feature_name, _), waiting in delayed.items():
+            self._background.start(self._raise_for(waiting, feature_name, level))
         return allowed
 
     async def _raise_for(self, proposals: list[Proposal], name: str, level: int) -> None:
@@ -266,7 +269,7 @@ class FeatureGate:
             await asyncio.sleep(CHECK_SECONDS)
             if self._replica.leads and not self.has_level:
                 with suppress(KvError):
-                    await self.check_raising("")
+                    await self.check_raising(name="")  # only a probe: its error is discarded
                     log.warning(
                         "all members are upgraded, but the newest features and protections are off; "
                         "run `kvctl feature-level --raise` once you no longer need to roll back",
@@ -286,7 +289,7 @@ class FeatureGate:
         """
         store = self._replica.store
         term = self._replica.node.term
-        if store.seen:
+        if store.seen:  # a request has been applied, so the cluster is not new
             return b""
         if store.applied_term != term:
             return None  # the log may hold requests of an earlier leader that are not applied yet
@@ -311,6 +314,7 @@ class FeatureGate:
             missing = [member for member in others if member not in views]
 
             level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
+            # No missing response could lower level 0 any further.
             is_decided = level == 0 or self._may_decide_without(missing, deadline)
             if is_decided and self._bootstrap_term == term:
                 self._set_first_level(level, views)

@@ -56,10 +56,11 @@ READ_STATE: Final = "ReadState"
 REPAIR: Final = "Repair"
 CATCH_UP: Final = "CatchUp"
 JOIN: Final = "Join"
-LOOK: Final = "Look"
+LOOK: Final = "Look"  # a member's status, for `kvctl peers`
 GOSSIP: Final = "Gossip"
 CLOCK: Final = "Clock"
-ERASED: Final = "Erased"
+ERASED: Final = "Erased"  # a member's progress in erasing history
+# Every member serves these RPCs. Only the leader serves the others.
 ANSWERED_BY_ALL: Final = (
     MEMBERS,
     HASH_KV,
@@ -97,15 +98,15 @@ class LeaderCalls(ABC):
         try:
             async with asyncio.timeout(timeout):
                 try:
-                    return await self._ask(leader, method, request, timeout)
+                    return await self._call_leader(leader, method, request, timeout)
                 except KvError as error:
                     if error != NOT_LEADER or replica.leader_id == leader:
                         raise
-                    return await self._ask(replica.leader_id, method, request, timeout)
+                    return await self._call_leader(replica.leader_id, method, request, timeout)
         except TimeoutError:
             raise TIMEOUT.fresh() from None
 
-    async def _ask(self, leader: int, method: str, request: bytes, timeout: float) -> bytes:
+    async def _call_leader(self, leader: int, method: str, request: bytes, timeout: float) -> bytes:
         if not leader:
             raise NO_LEADER.fresh()
         if leader == self._replica.member_id:
@@ -157,12 +158,12 @@ class MemberChannels:
         urls = self._urls_of(member)
         if not urls:
             raise TIMEOUT_CONNECTION_LOST.fresh()
-        url, channel = self._channels.get(member, ("", None))
-        if url != urls[0]:
+        url = urls[0]
+        connected_url, channel = self._channels.get(member, (None, None))
+        if connected_url != url:
             if channel is not None:
                 await channel.close()
-            url = urls[0]
-            channel = self._channel_factory(urls[0], CHANNEL_OPTIONS)
+            channel = self._channel_factory(url, CHANNEL_OPTIONS)
             self._channels[member] = (url, channel)
 
         self._waiting[member] += 1
@@ -219,6 +220,7 @@ class GrpcLeaderCalls(LeaderCalls):
         if method != JOIN:
             return await self.answer(method, request)
 
+        # A join changes the membership, so it is recorded in the audit log.
         address = address_of(str(metadata.get(peer_calls.PEER, "")))
         fields = Description(JoinRequest, request, "admin").fields
         with recording(f"{SERVICE}/{JOIN}", address=address, request=fields):
@@ -269,6 +271,6 @@ async def ask_peer(url: str, method: str, request: bytes, timeout: float, channe
     """Call the process at a peer URL without identifying this member. Raises KvError."""
     channel = channel_factory(url, CHANNEL_OPTIONS)
     try:
-        return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, [])
+        return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, metadata=[])
     finally:
         await channel.close()

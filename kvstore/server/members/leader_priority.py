@@ -26,7 +26,7 @@ class LeaderPriority:
         """`own` is this member's priority. This object keeps its state across terms."""
         self._own_priority = own
         self._handovers: list[_Handover] = []  # those of the last RECENT_SECONDS
-        self._ready_since: dict[int, float] = {}  # keyed by voter
+        self._ready_since: dict[int, float] = {}  # by voter: since when it has been fit and has kept up
         self._chosen_term = 0  # the current term, if an operator has chosen its leader
         self._suspended_until = float("-inf")  # priorities are ignored until this time
         self.preferred: list[int] = []  # other eligible voters that have a priority, highest priority first
@@ -42,6 +42,7 @@ class LeaderPriority:
         candidates = [member for member in members if _is_candidate(member)]
         candidates.sort(key=lambda voter: (-voter.priority, voter.id))
         self.preferred = [voter.id for voter in candidates if voter.id in keeps_up and not voter.unfit]
+        # A voter's wait restarts whenever it was not preferred at a poll, or has fallen behind since.
         self._ready_since = {voter: max(self._ready_since.get(voter, now), keeps_up[voter]) for voter in self.preferred}
 
         plans = []
@@ -76,14 +77,14 @@ class LeaderPriority:
 
     def _plan(self, now: float, voter: Seen, has_successor: bool) -> Plan:
         priority = f"has priority {voter.priority}"
-        obstacle = self._not_ready(now, voter)
+        obstacle = self._why_not_ready(now, voter)
         if obstacle:
             return Plan(member=voter.id, text=f"{priority} and {obstacle}")
         if has_successor:
             return Plan(member=voter.id, text=f"{priority} and stays a follower")
         return Plan(member=voter.id, lead=True, text=f"{priority} and becomes the leader")
 
-    def _not_ready(self, now: float, voter: Seen) -> str:
+    def _why_not_ready(self, now: float, voter: Seen) -> str:
         """Return why the voter cannot become the leader now, or "" if it can."""
         if voter.id not in self._ready_since:
             return f"stays a follower: {voter.unfit or 'it is catching up'}"

@@ -1,9 +1,13 @@
 """Which feature level a client's request needs, and whether its user may make the cluster raise the level for it.
 
 Raising the level rules out a rollback. So a request that apply would deny anyway is denied here, before that happens.
+
+A *feature level* says which kinds of log entries all members understand. An unset protobuf field reads as an empty
+message, so the code below can read the fields of every kind of request without first checking the kind.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from kvstore.auth.table import Identity
 from kvstore.common import levels
@@ -22,22 +26,29 @@ from kvstore.state.tasks.reads import NO_TASK, queue_of
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, has_schedule
 
+_SHOWN_ID_LENGTH: Final = 256  # an error message quotes at most this much of an id
+
 
 def needed_level(request: Request, is_tagged: bool) -> tuple[int, str]:
-    """Return the level that the request needs and the name of the feature that needs it, or (0, "")."""
-    return max(_needs(request, is_tagged))
+    """Return the highest level that the request needs and the feature that needs it, or (0, "") if it needs none.
+
+    is_tagged: whether the request has an idempotency key.
+    """
+    return max(_used_features(request, is_tagged))
 
 
-def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
+def _used_features(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
     """Yield the level and the name of each feature that the request uses."""
     command = request.task
     txn = _txn_of(request)
-    yield newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+    new_tasks = [*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]
+    yield newest_option(new_tasks)  # (0, "") if no option of these tasks needs a level
 
     changes_quota = request.quota.HasField("set") or request.quota.HasField("remove")
     has_keep_ttl = txn is not None and keeps_ttl(txn)
     has_task_with_keys_txn = request.HasField("task") and isinstance(txn, KeysTxnRequest)
     schedule_owner = command.set_schedule.owner or command.delete_schedule.owner
+    # Each row has a level, the feature's name for error messages, and a value that is true if the request uses it.
     features = (
         (levels.DELIVERY, "ordered subscriptions", command.HasField("add_dead_letter")),
         (levels.WRITES, "idempotency keys", is_tagged),
@@ -63,6 +74,7 @@ def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
 
 
 def _txn_of(request: Request) -> AnyTxn | None:
+    """Return the transaction that the request is or carries, if any."""
     op = request.WhichOneof("op")
     return None if op is None else txn_of(getattr(request, op))
 
@@ -70,13 +82,14 @@ def _txn_of(request: Request) -> AnyTxn | None:
 def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
     """Return the error with which the request would fail even at a higher level, if that is certain."""
     return (
-        _refuse_user(store, ledger, request)
-        or _refuse_target(TaskRows(store), ledger, request.task)
-        or _refuse_signals(store, request)
+        _permission_error(store, ledger, request)
+        or _missing_target_error(TaskRows(store), ledger, request.task)
+        or _missing_run_error(store, request)
     )
 
 
-def _refuse_user(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
+def _permission_error(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
+    """Check the user's credentials and permissions, and for a task command also the access to its queues."""
     table = store.auth
     if not table.enabled:
         return None
@@ -87,8 +100,11 @@ def _refuse_user(store: MvccStore, ledger: Ledger, request: Request) -> KvError 
     return refusal
 
 
-def _refuse_target(rows: TaskRows, ledger: Ledger, command: TaskCommand) -> KvError | None:
-    """Check that what the command names exists. Otherwise it has no queue, and no permission has been checked."""
+def _missing_target_error(rows: TaskRows, ledger: Ledger, command: TaskCommand) -> KvError | None:
+    """Return an error if the task, schedule or attempt that the command names does not exist.
+
+    A missing target has no queue, so the command has passed the permission check whoever sent it.
+    """
     match command.WhichOneof("command"):
         case "cancel" if queue_of(rows, command.cancel.id) is None:
             return NO_TASK
@@ -96,12 +112,12 @@ def _refuse_target(rows: TaskRows, ledger: Ledger, command: TaskCommand) -> KvEr
             return NO_TASK
         case "delete_schedule" if not has_schedule(rows, command.delete_schedule.name):
             return NO_SCHEDULE
-        case "complete" if command.complete.token not in ledger.held:
+        case "complete" if command.complete.token not in ledger.held:  # no running attempt has this fencing token
             return STALE_ATTEMPT
     return None
 
 
-def _refuse_signals(store: MvccStore, request: Request) -> KvError | None:
+def _missing_run_error(store: MvccStore, request: Request) -> KvError | None:
     """Below the level of workflows no run exists yet, so a signal can only be for a run that this request starts."""
     if store.feature_level >= levels.WORKFLOWS:
         return None
@@ -109,5 +125,5 @@ def _refuse_signals(store: MvccStore, request: Request) -> KvError | None:
     runs = {task.id for task in new_tasks if task.is_workflow}
     for signal in signals_in(all_ops(_txn_of(request))):
         if signal.id not in runs:
-            return KvError(Code.NOT_FOUND, f"kvstore: there is no such workflow run: {signal.id[:256]}")
+            return KvError(Code.NOT_FOUND, f"kvstore: there is no such workflow run: {signal.id[:_SHOWN_ID_LENGTH]}")
     return None

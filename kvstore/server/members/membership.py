@@ -94,7 +94,7 @@ class Membership:
 
     def check_quorum(self, learner: bool) -> None:
         """Refuse to add a member if there is no quorum, with a clear error instead of a timeout. Raises KvError."""
-        if self._connected_voters(0) < _quorum(len(self._voters())):
+        if self._connected_voters(seconds=0) < _quorum(len(self._voters_with_pending())):
             self._check_quorum_of_new(learner)
 
     async def change(self, change: MemberChange) -> ChangeMembersResponse:
@@ -128,11 +128,11 @@ class Membership:
 
     async def make(self, change: MemberChange) -> bytes:
         """Make the change after all waiting ones, and return an encoded ChangeMembersResponse. Raises KvError."""
-        async with self._turn():
+        async with self._exclusive_change():
             return await self._change(change)
 
     @asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def _exclusive_change(self) -> AsyncIterator[None]:
         """Serialize membership changes. Raises KvError if too many wait."""
         if self._waiting >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
@@ -175,19 +175,19 @@ class Membership:
         A learner does not count for the quorum, so it may join while voters are down, which is when it is needed.
         token: the token of an invitation; if one is given, it must be valid.
         """
-        async with self._turn():
-            known = self._member_at(peer_urls)
-            if known is not None:
-                self._check_unstarted(known, peer_urls)
+        async with self._exclusive_change():
+            existing = self._member_at(peer_urls)
+            if existing is not None:
+                self._check_unstarted(existing, peer_urls)
                 # A token counts as used once a member has the id derived from it. So the member must join under that
                 # id, or the token could be used again.
-                if token and known.id != invited_id(token):
+                if token and existing.id != invited_id(token):
                     raise KvError(
                         Code.FAILED_PRECONDITION,
                         f"kvstore: this member was already added without this --join-token; run "
-                        f"`kvctl member remove {known.id:x}`, then start it again",
+                        f"`kvctl member remove {existing.id:x}`, then start it again",
                     )
-                return known.id
+                return existing.id
 
             if token:
                 self._check_invitation(token)
@@ -206,10 +206,10 @@ class Membership:
         Each replaced voter becomes a learner, so without such removals the learners would eventually reach their limit.
         """
         config = self._replica.config
-        latest = self._replica.now() - config.replace_after
+        disconnected_by = self._replica.now() - config.replace_after
         learners = [learner for learner in self._learners() if not self._failure_detector.is_reached(learner)]
-        links = [link for link in self._peers.links() if link.member in learners and link.since <= latest]
-        may_remove = config.autopilot and config.replace_after
+        links = [link for link in self._peers.links() if link.member in learners and link.since <= disconnected_by]
+        may_remove = config.autopilot and config.replace_after  # a `replace_after` of 0 means never
         if not links or not may_remove:
             raise TOO_MANY_LEARNERS.fresh()
         return min(links, key=lambda link: (link.since, link.member)).member
@@ -220,7 +220,7 @@ class Membership:
         The plan may be seconds old, and a connection outlives its peer. The larger quorum counts as soon as the change
         is in the log, so with a voter and the learner dead, the cluster could not even take the change back.
         """
-        async with self._turn():
+        async with self._exclusive_change():
             needed = [voter.id for voter in self._peers.voters() if voter.id != self._replica.member_id]
             needed.append(learner)
             views = await query_members(self._calls, self._peers, needed)
@@ -231,7 +231,7 @@ class Membership:
 
     async def replace(self, unreachable: int, learner: int) -> None:
         """Promote a learner and demote an unreachable voter in one change. Raises KvError."""
-        async with self._turn():
+        async with self._exclusive_change():
             self._check_promote(learner)
             is_voter = unreachable in [voter.id for voter in self._peers.voters()]
             if not is_voter or self._failure_detector.is_reached(unreachable):
@@ -245,7 +245,7 @@ class Membership:
 
         `seen` says which voters were reachable when the demotion was decided. If that has changed, the call fails.
         """
-        async with self._turn():
+        async with self._exclusive_change():
             if seen != {member.id: self._peers.answers(member.id) for member in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
             # The log encodes a demotion as "promote the leader, which is a voter already, in place of `voter`".
@@ -265,6 +265,7 @@ class Membership:
     def _check_invitation(self, token: str) -> None:
         cluster = self._replica.cluster
         used_ids = [member.id for member in cluster.members()] + cluster.removed()
+        # Invitations expire at a time in seconds. An unknown token counts as expired.
         expires_at = cluster.invitations().get(token_hash(token), 0) * 1_000_000_000
         if invited_id(token) in used_ids:
             reason = "has been used by another member"
@@ -276,22 +277,23 @@ class Membership:
             Code.PERMISSION_DENIED, f"kvstore: this --join-token {reason}; `kvctl member invite` prints a new one"
         )
 
-    def _check_unstarted(self, known: Member, peer_urls: list[str]) -> None:
+    def _check_unstarted(self, existing: Member, peer_urls: list[str]) -> None:
         """Refuse a join under a known member's id, unless that member is a learner that has never started.
 
         Such a learner has acknowledged nothing, so its id is safe to reuse.
         """
-        if not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
-            if known.is_learner:
+        has_started = bool(existing.instance)
+        if not has_started and sorted(existing.peer_urls) == sorted(peer_urls):
+            if existing.is_learner:
                 return
             raise KvError(
                 Code.FAILED_PRECONDITION,
-                f"kvstore: this member was added as a voter ({known.id:x}) and has never started; start it with "
+                f"kvstore: this member was added as a voter ({existing.id:x}) and has never started; start it with "
                 "--initial-cluster and --initial-cluster-state, instead of --join",
             )
 
-        what = f"{known.name or 'a member'} ({known.id:x}) has these peer URLs"
-        remove = f"kvctl member remove {known.id:x}{endpoints_of(self._replica.config.advertise_client_urls)}"
+        what = f"{existing.name or 'a member'} ({existing.id:x}) has these peer URLs"
+        remove = f"kvctl member remove {existing.id:x}{endpoints_of(self._replica.config.advertise_client_urls)}"
         raise KvError(
             Code.FAILED_PRECONDITION,
             f"kvstore: {what} already. If this is that member, start it with its old data directory. If that is gone, "
@@ -354,9 +356,10 @@ class Membership:
         while not task.done() and not self._peers.is_pending(added):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         if task.done():
-            await task
+            await task  # raises the change's error, if it has failed
 
     def _detach(self, change: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+        """Run a change as a task that outlives its caller. The next change waits for that task."""
         self._detached = asyncio.get_running_loop().create_task(change)
         self._detached.add_done_callback(_note_failed)
         return self._detached
@@ -429,6 +432,7 @@ class Membership:
             self._reject("too few started members would remain", NOT_ENOUGH_STARTED)
         if not self._peers.answers(removed):
             return  # a member that is down contributes nothing to the quorum
+        # Both counts leave out the member that is removed.
         if self._connected_voters(self._health_seconds) - 1 < _quorum(len(voters) - 1):
             self._reject("too few members have been connected for long enough", UNHEALTHY)
 
@@ -446,7 +450,7 @@ class Membership:
 
         voters = self._peers.voters()
         if replica.config.strict_reconfig_check:
-            started = _count_started(voters) + 1
+            started = _count_started(voters) + 1  # including the learner
             if started < _quorum(len(voters) + 1):
                 self._reject("not enough members have started", NOT_ENOUGH_STARTED)
         if not member.is_learner:
@@ -462,7 +466,7 @@ class Membership:
     def _learners(self) -> list[int]:
         return [member.id for member in self._peers.table() if member.is_learner]
 
-    def _voters(self) -> list[Member]:
+    def _voters_with_pending(self) -> list[Member]:
         """Return the voters, including those being added, since Raft already counts them."""
         return [member for member in self._peers.rows() if not member.is_learner]
 
@@ -477,7 +481,7 @@ class Membership:
 
     def _is_ready_to_add(self) -> bool:
         """Whether the voters that have started would be a quorum even without the new one."""
-        voters = self._voters()
+        voters = self._voters_with_pending()
         started = _count_started(voters)
         if started == 1 and len(voters) == 1:
             return True  # otherwise a cluster of one could never grow
@@ -485,17 +489,17 @@ class Membership:
 
     def is_healthy(self) -> bool:
         """Whether the connected voters would still be a quorum if one more member is added and never starts."""
-        voters = len(self._voters())
+        voters = len(self._voters_with_pending())
         return voters == 1 or self._connected_voters(self._health_seconds) >= _quorum(voters + 1)
 
     def _connected_voters(self, seconds: float) -> int:
         """How many voters have been connected for `seconds`, including this member."""
         replica = self._replica
-        latest = replica.now() - seconds
+        connected_by = replica.now() - seconds
         count = 0
-        for voter in self._voters():
+        for voter in self._voters_with_pending():
             since = self._peers.connected_since(voter.id)
-            is_steady = since is not None and since <= latest
+            is_steady = since is not None and since <= connected_by
             if is_steady or voter.id == replica.member_id:
                 count += 1
         return count

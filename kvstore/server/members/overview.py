@@ -2,6 +2,9 @@
 
 It needs neither a leader nor a quorum, since it is most useful when there is none. A member that cannot be reached
 directly is queried through a member that reaches it, so all members give the same picture of a broken network.
+
+A `Standing` is one member's report: its term, its applied index, its connections, and on a leader the autopilot's
+plans.
 """
 
 import asyncio
@@ -99,10 +102,11 @@ class Overview:
 
     async def answer(self, request: bytes) -> bytes:
         """Serve the RPC Look."""
-        about = LookRequest.FromString(request).about
-        if about in (0, self._replica.member_id):
+        subject = LookRequest.FromString(request).about
+        if subject in (0, self._replica.member_id):  # a request that names no member is about this one
             return self._standing().SerializeToString()
-        return await self._calls.ask(about, LOOK, LookRequest().SerializeToString(), RESPONSE_SECONDS / 2)
+        # Relay the query. The shorter timeout leaves time to respond before the caller gives up.
+        return await self._calls.ask(subject, LOOK, LookRequest().SerializeToString(), RESPONSE_SECONDS / 2)
 
     def _standing(self) -> Standing:
         replica = self._replica

@@ -46,15 +46,15 @@ VOTED_FILE: Final = "was-voter"  # marker file: this member was added after the 
 # A removed member waits this long before it exits, so that it can still respond and the others can take over.
 REMOVED_GRACE_SECONDS: Final = 1.0
 LEAVING_ELECTIONS: Final = 2  # election timeouts to wait before closing the streams to a removed member
-NEVER: Final = 2**64
+NEVER: Final = 2**64  # a log index that is never reached
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
 # A rejected member recognises the reason by these prefixes. Older releases match them exactly, so do not change them.
-_REMOVED: Final = "this member has been removed from the cluster, for ever"
-_LOST_DATA: Final = "this member has started from another data directory before"
+_REMOVED_PREFIX: Final = "this member has been removed from the cluster, for ever"
+_LOST_DATA_PREFIX: Final = "this member has started from another data directory before"
 _OF_ANOTHER_CLUSTER: Final = "belongs to cluster"  # part of the refusal in raft/transport/identity.py
 REMOVED: Final = (
-    f"{_REMOVED}; move its data directory away. To bring it back, add it as a new one (kvctl member add) and "
+    f"{_REMOVED_PREFIX}; move its data directory away. To bring it back, add it as a new one (kvctl member add) and "
     f"{EMPTY_START}: kvctl member add NAME --peer-urls=URL; or start it with --join"
 )
 
@@ -70,7 +70,7 @@ def lost_data(
     """Return the message for a member that has lost its data directory. `client_urls` are the other members' URLs."""
     endpoints = endpoints_of(client_urls)
     return (
-        f"{_LOST_DATA}: what it had acknowledged is lost, so it must stay out; put the old data directory back. "
+        f"{_LOST_DATA_PREFIX}: what it had acknowledged is lost, so it must stay out; put the old data directory back. "
         f"If that is gone: kvctl member remove {member_id}{endpoints} && "
         f"kvctl member add {quote(name)} --peer-urls={','.join(peer_urls)}{endpoints}; then {EMPTY_START}"
     )
@@ -90,7 +90,7 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
     return Configuration(voters, learners), b""
 
 
-def _with_vote(member: Member, configuration: Configuration) -> Member:
+def _with_raft_role(member: Member, configuration: Configuration) -> Member:
     """Return the member, marked as a learner if Raft's configuration lists it as one.
 
     This corrects the member rows of older releases, which did not record demotions.
@@ -164,7 +164,7 @@ class Peers:
 
         # The state of each peer
         self._connected: dict[NodeId, float] = {}  # when it connected
-        self._changed: dict[NodeId, float] = {}  # when it last connected or disconnected, or became known
+        self._link_changed_at: dict[NodeId, float] = {}  # when it last connected or disconnected, or became known
         self._refusals: dict[NodeId, PeerRefused] = {}  # the rejection that it has sent to this member
         self._zones: dict[NodeId, str] = {}  # the zone that it reported when it last connected
         self._priorities: dict[NodeId, int] = {}  # the leader priority that it last reported
@@ -224,7 +224,7 @@ class Peers:
     def links(self) -> list[PeerLink]:
         """Return the state of the connection to each other member."""
         peers = [node_id for node_id in self._members if node_id != self._replica.member_id]
-        return [PeerLink(peer, peer in self._connected, self._changed[peer]) for peer in peers]
+        return [PeerLink(peer, peer in self._connected, self._link_changed_at[peer]) for peer in peers]
 
     def zone_of(self, node_id: NodeId) -> str:
         """Return a member's zone, or "" if it has none or was never connected."""
@@ -262,6 +262,7 @@ class Peers:
     # Updating the member lists
 
     def refresh(self) -> None:
+        """Rebuild the member lists and pass their URLs to the transport. Exit if this member has been removed."""
         former_members = self.table()
         self._read_table()
         self._combine_lists()
@@ -270,14 +271,14 @@ class Peers:
 
         now = self._replica.now()
         self._refusals = {peer: error for peer, error in self._refusals.items() if peer in self._members}
-        self._changed = {peer: self._changed.get(peer, now) for peer in self._members}
+        self._link_changed_at = {peer: self._link_changed_at.get(peer, now) for peer in self._members}
         self._keep_streams_to([member for member in former_members if member.id in self._removed])
         self._update_transport()
 
     def _read_table(self) -> None:
         cluster = self._replica.cluster
         configuration, _ = configuration_of(self._replica.store)
-        self._table = {member.id: _with_vote(member, configuration) for member in cluster.members()}
+        self._table = {member.id: _with_raft_role(member, configuration) for member in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
         # An earlier release could promote a removed member, which put that member back into Raft's configuration.
@@ -293,7 +294,7 @@ class Peers:
             self._reported = None
             self._members = dict(self._table)
 
-        self._pending = [(until, member) for until, member in self._pending if until > applied]
+        self._pending = [(completed_at, member) for completed_at, member in self._pending if completed_at > applied]
         for _, member in self._pending:
             self._members.setdefault(member.id, member)
 
@@ -333,29 +334,30 @@ class Peers:
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Update the pending members after the configurations in the log have changed."""
         pending = []
-        for number, (index, configuration, context) in enumerate(configurations, 1):
+        for number, (index, configuration, context) in enumerate(configurations, start=1):
             # A joint configuration does not change the table. Its added members stay pending until the final
             # configuration (C_new) is in the log.
             is_still_joint = configuration.voters_outgoing and number == len(configurations)
-            until = NEVER if is_still_joint else index
-            if context and until > self._replica.store.applied_index:
+            completed_at = NEVER if is_still_joint else index
+            # The context of a configuration is the encoded MemberChange that caused it, if any.
+            if context and completed_at > self._replica.store.applied_index:
                 change = MemberChange.FromString(context)
                 if change.op == MemberChange.ADD:
-                    pending.append((until, Member.of(change.member)))
+                    pending.append((completed_at, Member.of(change.member)))
         self._pending = pending
         self.refresh()
 
     def _note_connected(self, connected: frozenset[NodeId], now: float) -> None:
         for node_id in sorted(connected - self._connected.keys()):
             log.info("peer connected", peer=self.name_of(node_id))
-            self._connected[node_id] = self._changed[node_id] = now
+            self._connected[node_id] = self._link_changed_at[node_id] = now
             self._refusals.pop(node_id, None)
             self._schedule_exchange([node_id])
         for node_id in sorted(self._connected.keys() - connected):
             log.info("peer disconnected", peer=self.name_of(node_id))
             self.traffic.disconnects[node_id] += 1
             del self._connected[node_id]
-            self._changed[node_id] = now
+            self._link_changed_at[node_id] = now
 
     # Rejecting peers and being rejected
 
@@ -364,9 +366,10 @@ class Peers:
         if peer.node_id in self._removed:
             return REMOVED
         member = self._members.get(peer.node_id)
-        if member is None:
+        if member is None:  # our list may be outdated, so accept the peer and request newer lists
             self._schedule_exchange(list(self._members))
             return None
+        # The instance identifies a member's data directory. It is 0 until the member has started for the first time.
         if member.instance in (0, peer.instance):
             return None
         return lost_data(f"{member.id:x}", member.name, member.peer_urls, self._replica.config.advertise_client_urls)
@@ -374,15 +377,15 @@ class Peers:
     def refused(self, error: PeerRefused) -> None:
         """Handle a peer's rejection of this member."""
         text = str(error)
-        if _REMOVED in text:
+        if _REMOVED_PREFIX in text:
             self._exit_as_removed()
-        elif _LOST_DATA in text:
+        elif _LOST_DATA_PREFIX in text:
             self._replica.fail(error)
         elif SOMEBODY_ELSE in text:
             # Another member listens at that address now, so our table is stale. Get a newer list from the peers.
             self._schedule_exchange(list(self._members))
         else:
-            peer_id, _, _ = text.partition(" ")
+            peer_id, _, _ = text.partition(" ")  # the text is "ID at URL refused this node: REASON"
             self._refusals[int(peer_id, 16)] = error
             self._schedule_exchange(list(self._members))
 
@@ -474,6 +477,7 @@ class Peers:
             has_subscriptions=True,
             has_prefix_ages=True,
             has_acks=True,
+            # A member that holds the level reports 0, and its real level as `held_level`.
             feature_level=0 if self._replica.config.hold_feature_level else schema.LEVEL_NEWEST,
             held_level=schema.LEVEL_NEWEST if self._replica.config.hold_feature_level else 0,
             has_history_state=self._replica.store.get(schema.HISTORY) is not None,
@@ -498,7 +502,8 @@ class Peers:
             return
         accepting = len(self._members) - len(self._refusals)
         if accepting <= len(self._members) // 2:
-            text = str(next(iter(self._refusals.values())))
+            first_refusal = next(iter(self._refusals.values()))
+            text = str(first_refusal)
             if _OF_ANOTHER_CLUSTER in text:
                 text += (
                     ". Correct --initial-cluster, --initial-cluster-token or --data-dir. If this member has lost its "

@@ -80,7 +80,7 @@ async def hear(
     Returns the newest list, or None if no member responds.
     """
     more = [url for url in more if url not in config.initial_advertise_peer_urls]
-    urls = list(dict.fromkeys([*other_peer_urls(config), *more]))
+    urls = list(dict.fromkeys([*other_peer_urls(config), *more]))  # without duplicates
     views = await _query_views(urls, channel_factory)
     views = [view for view in views if view.cluster_id == cluster_id]
     if not views:
@@ -137,7 +137,7 @@ def _find_own_member(config: ServerConfig, views: list[MemberView]) -> Joining:
             f"Add this one first (kvctl member add {quote(config.name)} --peer-urls={','.join(urls)}"
             f"{endpoints_of(client_urls)}), or correct --initial-advertise-peer-urls"
         )
-    if own.instance:
+    if own.instance:  # the id of a data directory, which a member publishes at its first start
         raise JoinRefused(lost_data(f"{own.member.ID:x}", own.member.name, own.member.peerURLs, client_urls))
     return Joining.of(newest, own.member.ID)
 

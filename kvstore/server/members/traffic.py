@@ -19,7 +19,7 @@ class Transfers:
     def __init__(self) -> None:
         self.under_way = 0
         self.failures = 0
-        self.seconds = Histogram(0.1, 10)  # the durations of successful transfers
+        self.seconds = Histogram(first=0.1, buckets=10)  # the durations of successful transfers
 
 
 @final
@@ -29,7 +29,7 @@ class PeerTraffic:
         self.sent_bytes: Counter[int] = Counter()  # by peer
         self.received_bytes: Counter[int] = Counter()
         self.disconnects: Counter[int] = Counter()
-        self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
+        self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(first=0.0001, buckets=16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
         # By peer: term, round and send time of the heartbeat being timed
         self._timed_heartbeats: dict[int, tuple[int, int, float]] = {}

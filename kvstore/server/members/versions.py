@@ -26,6 +26,7 @@ from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.state.cluster.versions import (
     Minor,
+    Versions,
     check_downgrade,
     downgrade_body,
     long,
@@ -40,7 +41,7 @@ log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2  # the poll interval until the cluster has a version
-OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)
+OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)  # this build's (major, minor); the constant always parses
 ROLLBACK_VERSION: Final = (3, 6)  # the etcd version that earlier builds of kvstore report
 
 
@@ -55,6 +56,7 @@ class ClusterVersions:
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
         self._limit = ROLLBACK_VERSION  # an existing cluster's version rises automatically only up to this limit
+        self.state: Versions  # `cluster` is None until it is decided, and `target` is None except in a downgrade
         self.refresh()
 
     def refresh(self) -> None:
@@ -136,6 +138,7 @@ class ClusterVersions:
             await self.advance(OWN if is_new else self._limit)
 
     async def _decide(self, limit: Minor) -> None:
+        """Propose the version that the members allow, and end a downgrade once all of them run its target."""
         versions = await self._query_versions()
         if versions is None:
             return
@@ -156,6 +159,7 @@ class ClusterVersions:
         """Return the versions of all members that have ever started, or None if one of them does not report it."""
         peers = self._peers
         others = [member for member in peers.table() if member.id != self._replica.member_id]
+        # A member publishes its name at its first start, but may be connected before that.
         started = [member.id for member in others if member.name or peers.answers(member.id)]
         views = await query_members(self._calls, peers, started)
 

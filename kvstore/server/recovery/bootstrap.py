@@ -11,6 +11,8 @@ Each member restores by itself, once it has seen that no initial member has the 
 state, because nobody ships to the old timelines any more. Members that chose different states would get different
 cluster ids. Members that were added later may still have data too. Only the restored state names them, so they are
 queried after the restore and before its result is used.
+
+A *timeline* is the folder to which one cluster ships its log.
 """
 
 import asyncio
@@ -51,6 +53,7 @@ log = structlog.get_logger(__name__)
 WARN_SECONDS: Final = 5.0  # with --backup-on-bootstrap=warn, the timeout for listing the backups
 SURVIVOR_POLLS: Final = 30  # how many times to poll the old cluster's members, which may be starting
 BUMP_REVISION: Final = 1_000_000_000  # added to the restored revision, since clients may remember lost revisions
+NO_CLUSTER: Final = 0  # the cluster id that a process without data reports
 PAGE: Final = "docs/operations/disaster-recovery.md"
 
 
@@ -80,7 +83,8 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
             "start with --backup-on-bootstrap=warn to bootstrap an empty cluster"
         )
     elif config.backup_on_bootstrap == "restore":
-        async with serve_identity(config, server_factory, secrets.token_hex(16)):
+        # Respond on the peer port meanwhile, so that the peers see that this member has no data either.
+        async with serve_identity(config, server_factory, ticket=secrets.token_hex(16)):
             peer_cluster = await _wait_for_peers(config, channel_factory)
             if peer_cluster != _empty_cluster_id(config):
                 with recording("Restore", **operator(), request={"from": redact_urls(root.location)}):
@@ -93,7 +97,8 @@ async def _check_mounted(root: Bucket, config: ServerConfig) -> None:
     """Report a folder that has never been a destination, since it may be the mount point of a missing share."""
     if config.backup_on_bootstrap == "warn" or root.folder is None:
         return
-    if not await in_daemon_thread(partial(newest, root.folder)):
+    identity_marker = await in_daemon_thread(partial(newest, root.folder))
+    if not identity_marker:
         log.error(
             "found no backup destination in this folder, so this member bootstraps an EMPTY cluster",
             folder=root.location,
@@ -140,21 +145,22 @@ def _peer_urls(config: ServerConfig) -> Iterable[str]:
 
 
 def _empty_cluster_id(config: ServerConfig) -> int:
+    """Return the id that the cluster gets if it is bootstrapped without a restore."""
     return cluster_id([member.id for member in first_members(config)])
 
 
 def _cluster_of_peers(responses: dict[str, MemberView], config: ServerConfig) -> int:
-    """Return the id of the peers' cluster, or 0. Raises BootstrapError if this member has lost its disk."""
+    """Return the id of the peers' cluster, or NO_CLUSTER. Raises BootstrapError if this member has lost its disk."""
     views = [view for view in responses.values() if view.cluster_id]
     if config.backup_on_bootstrap != "warn":
         for view in views:
             _check_never_started(view, config.name)
-    return views[0].cluster_id if views else 0
+    return views[0].cluster_id if views else NO_CLUSTER
 
 
 def _check_never_started(view: MemberView, name: str) -> None:
     for row in view.members:
-        if row.member.name == name and row.instance:
+        if row.member.name == name and row.instance:  # a member publishes its `instance` at its first start
             raise BootstrapError(lost_data(f"{row.member.ID:x}", name, row.member.peerURLs))
 
 
@@ -184,21 +190,22 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
 async def _restore(config: ServerConfig, root: Bucket, peer_cluster: int, channel_factory: ChannelFactory) -> None:
     """Restore the latest state into this member's directory.
 
-    `peer_cluster` is the cluster id of the peers that have already restored, or 0.
+    `peer_cluster` is the cluster id of the peers that have already restored, or NO_CLUSTER.
     """
     folder = config.data_dir / RESTORED_DIRECTORY
     unchecked = folder.with_suffix(".unchecked")
     remove = partial(shutil.rmtree, unchecked, ignore_errors=True)
     try:
         await in_daemon_thread(remove)
-        restored, chosen, former = await in_daemon_thread(
+        restored, chosen, former_members = await in_daemon_thread(
             lambda: _build(replace(config, data_dir=unchecked), root, peer_cluster)
         )
         if peer_cluster and restored.cluster_id != peer_cluster:
             raise RestoreError(f"the other members belong to cluster {peer_cluster:x}, which began with another state")
-        if not peer_cluster:
-            await _check_survivors(config, former, restored.cluster_id, channel_factory)
-            if await in_daemon_thread(lambda: chosen.timeline.parts(chosen.end.entry)):
+        if peer_cluster == NO_CLUSTER:  # no peer has restored yet, so make sure that the old cluster is gone
+            await _check_survivors(config, former_members, restored.cluster_id, channel_factory)
+            newer_parts = await in_daemon_thread(lambda: chosen.timeline.parts(after=chosen.end.entry))
+            if newer_parts:
                 raise RestoreError(f"{chosen.name} is still growing, so its cluster is running")
     except (BackupError, RestoreError) as error:
         await in_daemon_thread(remove)
@@ -217,38 +224,43 @@ def _build(config: ServerConfig, root: Bucket, peer_cluster: int) -> tuple[Resto
         files = [file for file in catalog.files if file.header.cluster_id != peer_cluster]
         catalog = replace(catalog, timelines=timelines, files=files)
     chosen = catalog.choose()
-    former = list[Member]()
+    former_members = list[Member]()
     log.warning("this member has no data, so it restores the latest state", timeline=chosen.name)
 
     async def source(folder: Path) -> list[str]:
-        notes = await log_source(catalog, chosen, Target(), read_keys(config.backup_key_file), Meter())(folder)
+        """Rebuild the store in `folder`, and note its members before the restore replaces them."""
+        latest_state = Target()
+        rebuild = log_source(catalog, chosen, latest_state, read_keys(config.backup_key_file), Meter())
+        notes = await rebuild(folder)
         for note in notes:
             if note.startswith(WARNING):
                 log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
         async with opened(folder) as store:
-            former.extend(ClusterTable(store).members())
+            former_members.extend(ClusterTable(store).members())
         return notes
 
     restored, _ = restore_from(config, source, BUMP_REVISION, catalog.ends())
     if restored.repeats_tokens:
         log.warning(TOKENS_REPEAT)
-    return restored, chosen, former
+    return restored, chosen, former_members
 
 
 async def _check_survivors(
-    config: ServerConfig, former: list[Member], restored: int, channel_factory: ChannelFactory
+    config: ServerConfig, former_members: list[Member], restored_cluster: int, channel_factory: ChannelFactory
 ) -> None:
     """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
     initial = dict(config.initial_cluster)
-    others = {member.peer_urls[0]: member for member in former if member.peer_urls not in initial.values()}
-    voters = [member for member in former if not member.is_learner]
+    added_by_url = {
+        member.peer_urls[0]: member for member in former_members if member.peer_urls not in initial.values()
+    }
+    voters = [member for member in former_members if not member.is_learner]
     # Skip a former member that has the same name as an initial member: it has only changed its address.
-    possible_voters = [url for url, member in others.items() if member in voters and member.name not in initial]
+    possible_voters = [url for url, member in added_by_url.items() if member in voters and member.name not in initial]
 
     for _ in range(SURVIVOR_POLLS):
-        responses = await look(tuple(others), channel_factory)
+        responses = await look(tuple(added_by_url), channel_factory)
         for url, view in responses.items():
-            if view.cluster_id not in (0, restored):
+            if view.cluster_id not in (NO_CLUSTER, restored_cluster):
                 raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
         unreachable = [url for url in possible_voters if url not in responses]
         if 2 * len(unreachable) <= len(voters):

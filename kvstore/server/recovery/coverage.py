@@ -1,6 +1,12 @@
 """Tracks which log entries can be restored from a timeline (a cluster's shipped log).
 
 A timeline consists of base backups and *parts*, which are files of consecutive log entries.
+
+A file's `last` is the index of its last entry. In this example, `restorable` is 150 and `last` is 200:
+
+    base (..100)   part 101..150   [151..170 are missing]   part 171..200
+
+`kvctl backup verify` *marks* a corrupt file by storing another one, named log/corrupt-PATH with "_" for each "/".
 """
 
 from collections.abc import Callable
@@ -14,7 +20,7 @@ from kvstore.backup.complete.timeline import FOLDER, Base, Part, Timeline, chain
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 AUDIT_SECONDS: Final = 15.0  # the time between full listings; it grows by this much per _PAGE_NAMES parts
-_PAGE_NAMES: Final = 1000
+_PAGE_NAMES: Final = 1000  # the names that an object store lists in one request
 
 
 @final
@@ -37,10 +43,10 @@ class Coverage:
 
         self.unusable: set[str] = set()  # the files that this member could not read
         self.corrupt: set[str] = set()  # the files that `kvctl backup verify` has marked
-        self.corrupt_count = 0  # these, and the marked files of backup jobs
+        self.corrupt_count = 0  # the files in `corrupt`, plus the marked files of backup jobs
         self._bad_parts: list[Part] = []  # the unusable parts
-        self._start = 0  # the index of the last entry in the oldest usable base backup
-        self._added: list[Base | Part] | None = None  # the files stored since the current listing began
+        self._oldest_base_index = 0  # the index of the last entry in the oldest usable base backup
+        self._added_while_listing: list[Base | Part] | None = None  # the files stored since the current listing began
 
     @property
     def restorable(self) -> int:
@@ -53,7 +59,7 @@ class Coverage:
 
         The index may precede the newest base backup, so that points in time before that backup stay restorable.
         """
-        return self.last_part.last if self.last_part else self._start
+        return self.last_part.last if self.last_part else self._oldest_base_index
 
     @property
     def is_cheap_to_list(self) -> bool:
@@ -62,8 +68,8 @@ class Coverage:
     def add(self, file: Base | Part) -> None:
         """Note a file that has been stored."""
         self.unusable.discard(file.name)
-        if self._added is not None:
-            self._added.append(file)
+        if self._added_while_listing is not None:
+            self._added_while_listing.append(file)
         self._note(file)
 
     async def list_new(self) -> None:
@@ -76,12 +82,12 @@ class Coverage:
         """List all files again, and forget those that have vanished."""
         unusable = set(self.unusable)
         added = list[Base | Part]()
-        self._added = added
+        self._added_while_listing = added
         try:
-            corrupt, corrupt_backups = await in_daemon_thread(self._read_corruption_marks)
+            corrupt, corrupt_backups = await in_daemon_thread(self._sweep_corruption_marks)
             bases, parts = await in_daemon_thread(lambda: _newest_files(self.timeline, unusable | corrupt))
         finally:
-            self._added = None
+            self._added_while_listing = None
 
         self.corrupt = corrupt
         self.corrupt_count = len(corrupt) + corrupt_backups
@@ -89,7 +95,8 @@ class Coverage:
 
         self._forget_files()
         if bases:
-            self._start = bases[0].last
+            self._oldest_base_index = bases[0].last
+        # Only the newest base backup counts. The listing may have missed the files that were stored meanwhile.
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)
@@ -103,14 +110,19 @@ class Coverage:
         self.last = 0
         self.last_part = None
         self._bad_parts = []
-        self._start = 0
+        self._oldest_base_index = 0
 
-    def _read_corruption_marks(self) -> tuple[set[str], int]:
-        """Return the timeline's files that are marked as corrupt, and the number of such backup files. Blocks."""
+    def _sweep_corruption_marks(self) -> tuple[set[str], int]:
+        """Delete the marks of files that are gone, and report the other marks. Blocks.
+
+        Returns the names of this timeline's marked files, and the number of marked files of backup jobs.
+        """
         timeline_prefix = corruption_mark(f"{FOLDER}/{self.timeline.name}/")
-        marks = [name for name, _ in self._root.list(FOLDER) if name.startswith(corruption_mark(""))]
+        any_timeline_prefix = corruption_mark(f"{FOLDER}/")
+        any_mark_prefix = corruption_mark("")
+        marks = [name for name, _ in self._root.list(FOLDER) if name.startswith(any_mark_prefix)]
         timeline_marks = {mark for mark in marks if mark.startswith(timeline_prefix)}
-        backup_marks = {mark for mark in marks if not mark.startswith(corruption_mark(f"{FOLDER}/"))}
+        backup_marks = {mark for mark in marks if not mark.startswith(any_timeline_prefix)}
 
         existing = {}  # the names of the files, by the mark that each would have
         if timeline_marks:
@@ -137,7 +149,7 @@ class Coverage:
         if isinstance(file, Part) and is_beyond_last_part:
             self.last_part = file
         if self.base is not None and file.last <= self.base.last:
-            return
+            return  # the base backup already has these entries
 
         if isinstance(file, Base):
             self._note_base(file)
@@ -149,8 +161,8 @@ class Coverage:
     def _note_base(self, base: Base) -> None:
         if not self._is_usable(base):
             return
-        if not self._start:
-            self._start = base.last
+        if not self._oldest_base_index:
+            self._oldest_base_index = base.last
         self.base = base
         self.parts = [part for part in self.parts if part.last > base.last]
         self.data_bytes = sum([part.data_bytes for part in self.parts])
@@ -187,7 +199,7 @@ def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], l
     """
     bases = [base for base in timeline.bases() if base.size and base.name not in unusable]
     if not bases:
-        return [], timeline.parts(0)
+        return [], timeline.parts(after=0)
     for base in reversed(bases):
         parts = timeline.parts(base.last)
         if parts:

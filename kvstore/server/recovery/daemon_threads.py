@@ -18,13 +18,13 @@ T = TypeVar("T")
 Inbox = SimpleQueue[tuple[Callable[[], Any], Future[Any]]]
 
 _idle: Final[list[Inbox]] = []  # the inboxes of the threads that wait for work
-os.register_at_fork(after_in_child=_idle.clear)
+os.register_at_fork(after_in_child=_idle.clear)  # a child process inherits no threads
 
 
 async def in_daemon_thread(work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread. If the caller is cancelled, the work continues."""
     done: Future[T] = Future()
-    done.set_running_or_notify_cancel()
+    done.set_running_or_notify_cancel()  # a running future cannot be cancelled, so the thread can always set it
     try:
         inbox = _idle.pop()
     except IndexError:
@@ -36,6 +36,7 @@ async def in_daemon_thread(work: Callable[[], T]) -> T:
 
 def _serve(inbox: Inbox) -> None:
     while True:
+        # The job is held only by this call, so an idle thread keeps neither it nor its result alive.
         _run(inbox, *inbox.get())
 
 

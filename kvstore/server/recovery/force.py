@@ -74,8 +74,9 @@ async def force_new_cluster(config: ServerConfig) -> None:
 
 
 async def _force(config: ServerConfig, identity: Identity) -> None:
+    """Copy the store, replay the rest of the log on the copy, replace its members, and switch to it."""
     path = config.data_dir
-    log_index, log_term = _end_of_log(path)
+    log_index, log_term = _recover_log(path)
     folders = StateFolders(path)
     current = folders.find()
     folders.remove_orphans()
@@ -83,14 +84,15 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     async with opened(current) as store:
         if not ClusterTable(store).cluster_id:
             raise RestoreError("its store is gone")
-        tail = read_tail(path, store)
+        tail = read_tail(path, store)  # the log entries that the store has not applied
+        # Right after a snapshot was installed, the log need not match the store, so its problems mean nothing.
         if tail.problems and folders.installed_index != store.applied_index:
             raise RestoreError(f"its log is damaged: {tail.problems[0]}")
         # Choose an index and a term beyond every entry, so that the next start resets the log.
         index = max(log_index, store.applied_index) + 1
         term = max(log_term, store.applied_term) + 1
         shutil.rmtree(folders.state(index), ignore_errors=True)
-        store.engine.freeze(folders.state(index))
+        store.engine.freeze(folders.state(index))  # makes the copy
 
     async with opened(folders.state(index)) as store:
         await replay(store, [tail.entries])
@@ -135,7 +137,7 @@ def _report(path: Path, own: Member, former_members: list[Member], revision: int
         )
 
 
-def _end_of_log(path: Path) -> tuple[int, int]:
+def _recover_log(path: Path) -> tuple[int, int]:
     """Return the log's last index and the member's term. Also truncates a torn write, and fails on corruption."""
     storage = SegmentedStorage(path / LOG_DIRECTORY)
     loaded = storage.load()
@@ -146,10 +148,11 @@ def _end_of_log(path: Path) -> tuple[int, int]:
 
 
 def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> Member:
+    """Return this member's row for the new cluster: a voter, with the peer URLs of its settings if it has any."""
     table = ClusterTable(store)
     known = table.member(identity.member_id)
     if known is None:
         raise RestoreError("this member is not in the member list that it has")
     urls = config.initial_advertise_peer_urls
-    is_given = urls not in ((), (LOCAL_PEER,))
+    is_given = bool(urls) and urls != (LOCAL_PEER,)  # LOCAL_PEER is the default
     return replace(known, peer_urls=urls if is_given else known.peer_urls, is_learner=False)

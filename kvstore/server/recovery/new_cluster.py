@@ -32,7 +32,7 @@ from kvstore.state.cluster import alarms
 from kvstore.state.cluster.members import ClusterTable, cluster_id, replace_members
 from kvstore.state.tasks.totals import bump_tokens
 
-_CHUNK: Final = 4096
+_CHUNK: Final = 4096  # rows that are read at once
 # The summary counts at most this many keys, since counting a large store takes longer than unpacking it.
 COUNTED_MAX: Final = 100_000
 
@@ -58,16 +58,16 @@ def restore_from(
     left_behind: the last position of each timeline that was available for the restore. Raises RestoreError.
     """
     try:
-        with new_directory(config.data_dir) as part:
-            return asyncio.run(_build(config, part, source, bump, left_behind or Lineage()))
+        with new_directory(config.data_dir) as staging_dir:
+            return asyncio.run(_build(config, staging_dir, source, bump, left_behind or Lineage()))
     except BackupError as error:
         raise RestoreError(str(error)) from error
 
 
 async def _build(
-    config: ServerConfig, part: Path, source: Source, bump: int, left_behind: Lineage
+    config: ServerConfig, staging_dir: Path, source: Source, bump: int, left_behind: Lineage
 ) -> tuple[Restored, list[str]]:
-    folder = part / "store"
+    folder = staging_dir / "store"
     notes = await source(folder)
     members = first_members(config)
     async with opened(folder) as store:
@@ -79,22 +79,29 @@ async def _build(
         # just replay the log, which lacks the restored data.
         index = max(store.applied_index, 1)
         term = max(store.applied_term, 1)
-        position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
-        cluster = cluster_id([*(member.id for member in members), *position])
+        state_identity = (
+            ClusterTable(store).cluster_id,
+            index,
+            term,
+            store.current_revision,
+            store.last_entry_time,
+            bump,
+        )
+        cluster = cluster_id([*(member.id for member in members), *state_identity])
 
         group = WriteGroup(store, emit_events=False)
         replace_members(group, cluster, members, next_lineage(store, left_behind), is_same_cluster=False)
         if bump:
             _bump_revision(group, bump, index, term)
         group.commit(index, term)
-        is_bumped = bump_tokens(store, bump)
+        has_bumped_tokens = bump_tokens(store, bump)  # the fencing tokens of tasks must not repeat either
 
         loaded = _summary(store)
         notes += _alarm_notes(store) + expiry_notes(store)
 
-    folder.rename(StateFolders(part).state(index))
-    own = complete_directory(config, part, cluster, index, term)
-    return Restored(cluster, own, loaded, repeats_tokens=not is_bumped), notes
+    folder.rename(StateFolders(staging_dir).state(index))
+    own_id = complete_directory(config, staging_dir, cluster, index, term)
+    return Restored(cluster, own_id, loaded, repeats_tokens=not has_bumped_tokens), notes
 
 
 def next_lineage(store: MvccStore, left_behind: Lineage | None = None) -> str:
@@ -129,8 +136,9 @@ def drop_unfinished(store: MvccStore) -> None:
     A normal restart applies the entry again and overwrites those rows. A new cluster does not, and would reuse their
     revision for a different write.
     """
-    after = store.current_revision + 1
-    events = store.scan(schema.event_from(after), schema.after(schema.EVENT))
+    next_revision = store.current_revision + 1
+    # Each change has two rows: its event, which sorts by revision, and its version, which sorts by key.
+    events = store.scan(schema.event_from(next_revision), schema.after(schema.EVENT))
     while rows := events.rows(_CHUNK):
         batch = store.engine.batch()
         for row, event in rows:
@@ -139,9 +147,9 @@ def drop_unfinished(store: MvccStore) -> None:
         store.write(batch)
 
     batch = store.engine.batch()
-    for row, _ in store.cluster_rows(schema.record_row(after), schema.after(schema.RECORD)):
+    for row, _ in store.cluster_rows(schema.record_row(next_revision), schema.after(schema.RECORD)):
         batch.delete(row)
-    batch.delete_range(schema.ttl_record_row(after), schema.after(schema.TTL_RECORD))
+    batch.delete_range(schema.ttl_record_row(next_revision), schema.after(schema.TTL_RECORD))
     store.write(batch)
 
 
@@ -159,11 +167,12 @@ def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
 
 def _summary(store: MvccStore) -> Loaded:
     keys = 0
-    scan = store.scan_latest(b"", None)
+    scan = store.scan_latest(b"", None)  # all keys
     while not scan.done and keys <= COUNTED_MAX:
         keys += scan.count(_CHUNK)
     leases = len(store.cluster_rows(schema.LEASE, schema.after(schema.LEASE)))
-    return Loaded(store.current_revision, store.compact_revision, min(keys, COUNTED_MAX), leases, keys > COUNTED_MAX)
+    has_more_keys = keys > COUNTED_MAX
+    return Loaded(store.current_revision, store.compact_revision, min(keys, COUNTED_MAX), leases, has_more_keys)
 
 
 def _alarm_notes(store: MvccStore) -> list[str]:

@@ -1,4 +1,7 @@
-"""Encodes and reads a *part*: a file of consecutive entries of a shipped log (backup/complete/timeline.py)."""
+"""Encodes and reads a *part*: a file of consecutive entries of a shipped log (backup/complete/timeline.py).
+
+The body of a part has, for each entry, an ENTRY_HEAD (term, kind, size of the data) followed by the data.
+"""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -56,8 +59,10 @@ def read_part(timeline: Timeline, part: Part, keys: Sequence[bytes]) -> Contents
         term, kind, size = ENTRY_HEAD.unpack_from(body, offset)
         if kind not in KINDS:
             raise BackupError(f"{decoder.name} has an entry of the unknown kind {kind}; use a newer version")
-        offset += ENTRY_HEAD.size + size
-        entries.append(Entry(part.first + len(entries), term, body[offset - size : offset], EntryKind(kind)))
+        data_start = offset + ENTRY_HEAD.size
+        offset = data_start + size
+        index = part.first + len(entries)
+        entries.append(Entry(index, term, body[data_start:offset], EntryKind(kind)))
 
     if offset != len(body) or len(entries) != part.last - part.first + 1:
         raise decoder.corrupt(f"it does not hold the entries {part.first} to {part.last}")

@@ -2,6 +2,9 @@
 
 No entry is ever skipped. If a base backup cannot be read, an older one is used. If a file that the target needs is
 missing or corrupt, the restore fails and names that file.
+
+A *part* is a file of the log entries `first` to `last`. The *heartbeat* is a file in which the cluster regularly noted
+its time and last entry, so it shows whether the shipped log is complete.
 """
 
 import shutil
@@ -33,6 +36,7 @@ from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import encode_batch
 from raft.types import INDEX_MAX, Entry
 
+SECOND: Final = 10**9  # in nanoseconds
 LOSS_SECONDS: Final = 10  # a working shipper may be this far behind, so a time this close to the log's end is restored
 WARNING: Final = "Warning: "  # begins a note which says that the result may not be what was asked for
 
@@ -43,7 +47,7 @@ class Target:
 
     time: int | None = None  # cluster time in nanoseconds
     revision: int | None = None
-    before_index: int = INDEX_MAX
+    before_index: int = INDEX_MAX  # the first log entry to leave out; INDEX_MAX leaves out none
 
     @property
     def has_index(self) -> bool:
@@ -79,7 +83,7 @@ def log_source(catalog: Catalog, chosen: Summary, target: Target, keys: Sequence
 
 async def _rebuild(chosen: Summary, target: Target, keys: Sequence[bytes], meter: Meter, folder: Path) -> list[str]:
     """Rebuild the state from the newest base backup that can be read, and return notes for the operator."""
-    unusable: list[str] = []
+    base_errors: list[str] = []
     for base in _bases_for(chosen, target):
         rebuilding = _Rebuilding(chosen, base, target, keys, meter)
         try:
@@ -88,19 +92,19 @@ async def _rebuild(chosen: Summary, target: Target, keys: Sequence[bytes], meter
             if not is_fault_of_file(error):
                 raise
             shutil.rmtree(folder, ignore_errors=True)
-            unusable.append(str(error))
+            base_errors.append(str(error))
             continue
 
         try:
             notes = await rebuilding.run(folder)
         except RestoreError as error:
-            if not unusable:
+            if not base_errors:
                 raise
-            raise RestoreError(f"{unusable[0]}; with an older base backup: {error}") from error
-        if unusable:
-            notes.insert(0, f"used an older base backup, because {unusable[0]}")
+            raise RestoreError(f"{base_errors[0]}; with an older base backup: {error}") from error
+        if base_errors:
+            notes.insert(0, f"used an older base backup, because {base_errors[0]}")
         return notes
-    raise RestoreError(unusable[0])
+    raise RestoreError(base_errors[0])
 
 
 def _bases_for(chosen: Summary, target: Target) -> list[Base]:
@@ -111,8 +115,9 @@ def _bases_for(chosen: Summary, target: Target) -> list[Base]:
     bases = [base for base in reversed(chosen.bases) if target.includes(base)]
     if not bases:
         oldest = chosen.bases[0]
+        rounded_up = oldest.time + SECOND - 1  # so that the time which is shown can be restored
         raise RestoreError(
-            f"the oldest state in {location} is that of {shown_ns(oldest.time + 999_999_999)} "
+            f"the oldest state in {location} is that of {shown_ns(rounded_up)} "
             f"(revision {oldest.revision}, entry {oldest.last}); choose a later one"
         )
     return bases
@@ -130,11 +135,11 @@ class _Rebuilding:
         self._meter = meter
         self._has_plain_files = False
         self._is_cut = False  # whether only the first requests of the last entry were applied
-        self._alive = chosen.alive
+        self._heartbeat = chosen.alive
         self._bases = chosen.bases
         self._base = base
         self._parts = chosen.parts
-        self._chain = chain_after(base.last, chosen.parts)
+        self._chain = chain_after(base.last, chosen.parts)  # the parts after the base backup, up to the first gap
 
     def unpack(self, folder: Path) -> None:
         with self._timeline.open_base(self._base, self._keys) as archive:
@@ -143,6 +148,7 @@ class _Rebuilding:
             archive.unpack(folder, self._meter.advance)
 
     async def run(self, folder: Path) -> list[str]:
+        """Replay the log on the unpacked store, and return notes for the operator. Raises RestoreError."""
         target = self._target
         async with opened(folder) as store:
             if target.revision is not None:
@@ -162,15 +168,16 @@ class _Rebuilding:
     async def _replay_to_time(self, store: MvccStore, time: int) -> bool:
         """Apply the entries up to `time`. Returns whether there is a later one."""
         # After a time correction, entry times can be out of order. So find the last part whose time is not after
-        # `time`, and apply everything up to its end (`certain`) without checking the times of single entries.
-        certain = max([part.last for part in self._chain if part.time <= time], default=0)
+        # `time`, and apply everything up to its end (`due_index`) without checking the times of single entries.
+        due_index = max([part.last for part in self._chain if part.time <= time], default=0)
 
         def is_due(entry: Entry) -> bool:
-            return entry.index <= certain or entry_time(entry) - read_offset(store) <= time
+            return entry.index <= due_index or entry_time(entry) - read_offset(store) <= time
 
         def batches() -> Iterator[list[Entry]]:
-            for batch in self._batches(store, INDEX_MAX):
+            for batch in self._batches(store, before=INDEX_MAX):
                 yield list(takewhile(is_due, batch))
+                # `replay` has applied the batch by now. If some of it is left, that entry was after `time`.
                 if store.applied_index < batch[-1].index:
                     return
 
@@ -181,14 +188,14 @@ class _Rebuilding:
         """Apply everything before the request that created `revision` + 1. Returns whether `revision` was reached."""
         request = await self._find_request(store, revision + 1)
         if request is None:
-            await replay(store, self._batches(store, INDEX_MAX))
+            await replay(store, self._batches(store, before=INDEX_MAX))
             return store.current_revision == revision
         index, position = request
         self._is_cut = True
 
         def batches() -> Iterator[list[Entry]]:
-            for batch in self._batches(store, index + 1):
-                yield [_cut(entry, position) if entry.index == index else entry for entry in batch]
+            for batch in self._batches(store, before=index + 1):
+                yield [_with_first_requests(entry, position) if entry.index == index else entry for entry in batch]
 
         await replay(store, batches())
         return True
@@ -196,19 +203,20 @@ class _Rebuilding:
     async def _find_request(self, store: MvccStore, revision: int) -> tuple[int, int] | None:
         """Return the index of the entry that creates `revision`, and the request's position in that entry.
 
-        Only a replay can show these, so the entries are replayed on a copy of the store.
+        Only a replay can show these, so the entries are replayed on a copy of the store. Returns None if no shipped
+        entry creates the revision.
         """
         copy = store.engine.path.with_name("trial")
         store.engine.freeze(copy)
 
-        def batches() -> Iterator[list[Entry]]:
-            for batch in self._batches(trial, INDEX_MAX):
+        def batches(trial: MvccStore) -> Iterator[list[Entry]]:
+            for batch in self._batches(trial, before=INDEX_MAX):
                 yield batch
                 if trial.current_revision >= revision:
                     return
 
         async with opened(copy) as trial:
-            await replay(trial, batches())
+            await replay(trial, batches(trial))
             creation = Records(trial).of(revision) if trial.current_revision >= revision else None
         shutil.rmtree(copy)
         if creation is None:
@@ -218,26 +226,33 @@ class _Rebuilding:
 
     def _batches(self, store: MvccStore, before: int) -> Iterator[list[Entry]]:
         """Yield the entries after the base backup and before entry `before`, one part at a time."""
-        index = self._base.last
-        previous = ""
-        name = ClusterTable(store).timeline()
+        last_index = self._base.last
+        last_fingerprint = ""  # unknown for the base backup
+        timeline_name = ClusterTable(store).timeline()
         for part, download in self._downloads():
-            if index + 1 >= before:
+            if last_index + 1 >= before:
                 return
             try:
                 contents = download.result()
-                _check_link(self._timeline.bucket.url(part.name), contents, name, index, previous)
+                _check_continues(
+                    self._timeline.bucket.url(part.name), contents, timeline_name, last_index, last_fingerprint
+                )
             except BackupError as error:
-                advice = f"`--from {self._location} --before-index {index + 1}` restores everything before this part"
+                advice = (
+                    f"`--from {self._location} --before-index {last_index + 1}` restores everything before this part"
+                )
                 raise RestoreError(f"{error}; {advice}") from error
             if not contents.is_encrypted:
                 self._has_plain_files = True
-            yield contents.entries[index + 1 - part.first : before - part.first]
-            index = part.last
-            previous = fingerprint(contents.entries[-1])
+            start = last_index + 1 - part.first  # parts may overlap
+            stop = before - part.first
+            yield contents.entries[start:stop]
+            last_index = part.last
+            last_fingerprint = fingerprint(contents.entries[-1])
             self._meter.advance(part.data_bytes)
 
     def _downloads(self) -> Iterator[tuple[Part, "Future[Contents]"]]:
+        """Yield the parts in order, each with its download. Up to DOWNLOADS of them run ahead."""
         ahead: deque[tuple[Part, Future[Contents]]] = deque()
         with ThreadPoolExecutor(DOWNLOADS) as pool:
             for part in self._chain:
@@ -252,24 +267,25 @@ class _Rebuilding:
         """Raise RestoreError if the replay stopped because of a gap in the log, or before the target revision."""
         index = store.applied_index
         revision = self._target.revision
-        later = [(part.first - 1, part.time) for part in self._parts if part.last > index]
-        later += [(base.last, base.time) for base in self._bases if base.last > index]
+        # Any file beyond the replayed entries proves a gap. Each gives the index and the time at which that would end.
+        gap_ends = [(part.first - 1, part.time) for part in self._parts if part.last > index]
+        gap_ends += [(base.last, base.time) for base in self._bases if base.last > index]
         state = f"{shown_ns(last_time(store))} (revision {store.current_revision})"
-        if later:
-            last, time = min(later)
+        if gap_ends:
+            last_missing, time = min(gap_ends)
             raise RestoreError(
-                f"entries {index + 1} to {last} are missing from {self._timeline.bucket.url(PARTS)}, between {state} "
-                f"and {shown_ns(time)}; `--from {self._location} --before-index {index + 1}` restores everything "
-                "before them"
+                f"entries {index + 1} to {last_missing} are missing from {self._timeline.bucket.url(PARTS)}, "
+                f"between {state} and {shown_ns(time)}; `--from {self._location} --before-index {index + 1}` "
+                "restores everything before them"
             )
         if revision is not None:
             raise RestoreError(f"the log in {self._location} ends at {state}, before revision {revision}")
 
     def _check_heartbeat(self, store: MvccStore) -> list[str]:
         """Raise RestoreError if the log is not known to reach the target time, or return warnings if it nearly does."""
-        heartbeat = self._alive
+        heartbeat = self._heartbeat
         time = self._target.time
-        lost_entries = self._alive.entry - store.applied_index
+        lost_entries = self._heartbeat.entry - store.applied_index
         complete_until = last_time(store) if lost_entries > 0 else max(last_time(store), heartbeat.time)
         text = f"the log in {self._location} is complete only up to {shown_ns(complete_until)}"
         if lost_entries > 0:
@@ -280,7 +296,7 @@ class _Rebuilding:
         if time <= complete_until:
             return []
         # An earlier release wrote no heartbeat, and a restore to a time at which it was idle must keep working.
-        if heartbeat.time and time > complete_until + LOSS_SECONDS * 10**9:
+        if heartbeat.time and time > complete_until + LOSS_SECONDS * SECOND:
             raise RestoreError(f"{text}; `--from {self._location} --at latest` restores that state")
         return [WARNING + text]
 
@@ -291,28 +307,30 @@ class _Rebuilding:
             f"from the log; the last is entry {store.applied_index}, written {shown_ns(last_time(store))}"
         ]
         if not is_reached:
-            age = timedelta(seconds=max(time_ns() - last_time(store), 0) // 10**9)
+            age = timedelta(seconds=max(time_ns() - last_time(store), 0) // SECOND)
             notes.append(f"the shipped log ends there, {age} ago; writes that had not been shipped yet are missing")
         if target.revision is not None and store.current_revision != target.revision:
             notes.append(f"revision {target.revision} is in the middle of one request, which was left out")
         if self._keys and self._has_plain_files:
             notes.append("some files are not encrypted, so the key could not prove that they are genuine")
 
-        same = f"--at {target.revision}" if self._is_cut else f"--before-index {store.applied_index + 1}"
-        return [*notes, f"to restore exactly this state on the other members: --from {self._location} {same}"]
+        target_flag = f"--at {target.revision}" if self._is_cut else f"--before-index {store.applied_index + 1}"
+        return [*notes, f"to restore exactly this state on the other members: --from {self._location} {target_flag}"]
 
 
-def _check_link(url: str, contents: Contents, timeline: str, index: int, previous: str) -> None:
+def _check_continues(url: str, contents: Contents, timeline: str, last_index: int, last_fingerprint: str) -> None:
     """Raise BackupError unless the part continues the replayed log, given its last entry's index and fingerprint."""
     if contents.header.timeline != timeline:
         raise BackupError(f"{url} belongs to timeline {contents.header.timeline}, not to {timeline}")
-    overlap = index - contents.entries[0].index
-    predecessor = fingerprint(contents.entries[overlap]) if overlap >= 0 else contents.header.previous
-    if predecessor and previous and predecessor != previous:
+    # If the part overlaps the replayed log, it has the last entry itself. Otherwise its header names that entry.
+    position = last_index - contents.entries[0].index
+    predecessor = fingerprint(contents.entries[position]) if position >= 0 else contents.header.previous
+    if predecessor and last_fingerprint and predecessor != last_fingerprint:
         raise BackupError(f"{url} does not continue the part before it, as if a copy of the cluster had written it")
 
 
-def _cut(entry: Entry, count: int) -> Entry:
+def _with_first_requests(entry: Entry, count: int) -> Entry:
     """Return the entry with only its first `count` requests."""
     batch = EncodedBatch.FromString(entry.data)
-    return Entry(entry.index, entry.term, encode_batch(batch.time if count else 0, batch.requests[:count]))
+    time = batch.time if count else 0  # an entry without requests has no time
+    return Entry(entry.index, entry.term, encode_batch(time, batch.requests[:count]))

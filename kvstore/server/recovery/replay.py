@@ -13,7 +13,9 @@ from kvstore.server.state_machine import read_configuration
 from kvstore.state.applier import Applier, Result
 from raft.types import NO_NODE, Entry, EntryKind
 
-_TIMED: Final = b"\x08\x01\x11"  # the first bytes of an encoded RequestBatch that has a time
+# An encoded RequestBatch that has a time begins with field 1 set to 1, and the tag of field 2. The time follows as 8
+# bytes, so it can be read without decoding the requests.
+_BEFORE_TIME: Final = b"\x08\x01\x11"
 _TIME: Final = Struct("<q")
 
 
@@ -43,13 +45,15 @@ async def replay(store: MvccStore, batches: Iterable[list[Entry]]) -> int:
     Each batch is applied before the next one is requested.
     """
     before = store.applied_index
-    applier = Applier(store, NO_NODE, 0, _NoSinks(), read_configuration)
-    for batch in filter(None, batches):
+    applier = Applier(store, member_id=NO_NODE, boot=0, sinks=_NoSinks(), read_configuration=read_configuration)
+    for batch in batches:
+        if not batch:
+            continue
         assert batch[0].index == store.applied_index + 1, f"entry {batch[0].index} after {store.applied_index}"
         try:
             await applier.apply(list(batch))
         except (OSError, StoreError):
-            raise
+            raise  # the disk is at fault, not the entry
         except Exception as error:
             index = applier.current_index
             raise RestoreError(
@@ -61,6 +65,7 @@ async def replay(store: MvccStore, batches: Iterable[list[Entry]]) -> int:
 
 def entry_time(entry: Entry) -> int:
     """Return the log time of an entry in nanoseconds, or 0 if it has none because it holds no requests."""
-    if entry.kind is not EntryKind.COMMAND or not entry.data.startswith(_TIMED):
+    if entry.kind is not EntryKind.COMMAND or not entry.data.startswith(_BEFORE_TIME):
         return 0
-    return int(_TIME.unpack_from(entry.data, len(_TIMED))[0])
+    [time] = _TIME.unpack_from(entry.data, len(_BEFORE_TIME))
+    return int(time)

@@ -61,12 +61,19 @@ def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX) -> Sourc
                     _check_store(path, store, before)
                     return await _catch_up(path, store, before)
             except StoreCorrupt as error:
-                cause = str(error).partition("(")[2].rpartition(")")[0].replace(f"{folder}/", "")
+                cause = _cause_of(error).replace(f"{folder}/", "")  # the copy's path would mislead
                 raise RestoreError(
                     f"the store in {path} is corrupt ({cause}); restore from another member's directory or a backup"
                 ) from error
 
     return rescue
+
+
+def _cause_of(error: StoreCorrupt) -> str:
+    """Return CAUSE from the message "the store in PATH is corrupt (CAUSE). ADVICE"."""
+    _, _, rest = str(error).partition("(")
+    cause, _, _ = rest.rpartition(")")
+    return cause
 
 
 @contextmanager
@@ -98,7 +105,7 @@ def _copy_store(path: Path, folder: Path, meter: Meter) -> None:
     meter.begin(size)
     for file in files:
         with file.open("rb") as source, disk.create_private(folder / file.name) as copy:
-            shutil.copyfileobj(source, copy, 1 << 20)
+            shutil.copyfileobj(source, copy, length=1 << 20)
             disk.sync(copy)
             meter.advance(copy.tell())
 
@@ -117,14 +124,15 @@ def _check_store(path: Path, store: MvccStore, before: int) -> None:
 
 
 async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
-    stored = store.applied_index
+    """Replay the log on the copied store, up to but without entry `before`. Return notes for the operator."""
+    stored_index = store.applied_index
     tail = read_tail(path, store)
     replayed = await replay(store, [[entry for entry in tail.entries if entry.index < before]])
-    last = store.applied_index
+    last_index = store.applied_index
 
     notes = [
-        f"kept the store up to entry {stored} and {replayed} entries from the log; "
-        f"the last is entry {last}, written {shown_ns(last_time(store))}",
+        f"kept the store up to entry {stored_index} and {replayed} entries from the log; "
+        f"the last is entry {last_index}, written {shown_ns(last_time(store))}",
         *[f"the log is damaged, so later writes may be missing: {problem}" for problem in tail.problems],
     ]
     if replayed < len(tail.entries):
@@ -132,7 +140,7 @@ async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
 
     configuration, _ = configuration_of(store)
     has_peers = len(configuration.members()) > 1
-    if has_peers and last > tail.commit:
+    if has_peers and last_index > tail.commit:
         notes.append(
             f"the entries from {tail.commit + 1} on are not marked as committed, but were kept because they may have "
             f"been acknowledged; --before-index {tail.commit + 1} leaves them out"
@@ -150,7 +158,7 @@ def read_tail(path: Path, store: MvccStore) -> LogTail:
     """Read the log entries that the store has not applied yet. Nothing is repaired or written."""
     try:
         image = read_log(path / LOG_DIRECTORY)
-        committed, pending = _sort_entries(image, store.applied_index)
+        committed, pending = _split_by_commit(image, store.applied_index)
     except OSError as error:
         return LogTail(commit=store.applied_index, problems=[f"{error.filename}: {error.strerror}"])
 
@@ -158,19 +166,19 @@ def read_tail(path: Path, store: MvccStore) -> LogTail:
     tail = LogTail(entries, store.applied_index + len(entries), problems=image.problems)
     # Stop at an entry of an older term: after a snapshot, the log may still hold entries that the cluster replaced.
     term = entries[-1].term if entries else store.applied_term
-    rest = list(takewhile(lambda entry: entry.term >= term, _consecutive(pending, tail.commit + 1)))
-    tail.entries += rest
+    uncommitted = list(takewhile(lambda entry: entry.term >= term, _consecutive(pending, tail.commit + 1)))
+    tail.entries += uncommitted
 
     if not image.segments:
         tail.problems.append(f"{image.path} has no readable segment")
     elif image.last_index < store.applied_index:
         tail.problems.append(f"it ends at entry {image.last_index}, before the store does")
-    elif image.last_index > tail.commit + len(rest):
-        tail.problems.append(f"entries {tail.commit + len(rest) + 1} to {image.last_index} cannot be used")
+    elif image.last_index > tail.commit + len(uncommitted):
+        tail.problems.append(f"entries {tail.commit + len(uncommitted) + 1} to {image.last_index} cannot be used")
     return tail
 
 
-def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[int, Entry]]:
+def _split_by_commit(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[int, Entry]]:
     """Return the entries after index `after`, by index: first those marked as committed, then the others."""
     committed: dict[int, Entry] = {}
     pending: dict[int, Entry] = {}
@@ -179,12 +187,13 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
         if record.type in (RecordType.SEGMENT, RecordType.RESET):
             if any(problem.startswith(f"{record.path.name}: does not continue") for problem in image.problems):
                 pending.clear()  # a missing log segment may have overwritten these entries
+            # Such a record opens a segment file, and has the commit index as of that moment.
             with record.path.open("rb") as file:
                 head = file.read(record.offset + HEAD_SIZE + len(record.body))
             commit = decode_origin(head).origin.hard_state.commit
-        elif record.type is RecordType.STATE:
+        elif record.type is RecordType.STATE:  # Raft's hard state, whose `index` is the commit index
             commit = record.index
-        elif record.type is RecordType.TRUNCATE:
+        elif record.type is RecordType.TRUNCATE:  # the entries after `index` were discarded
             pending = {index: entry for index, entry in pending.items() if index <= record.index}
         elif record.type is RecordType.ENTRY and record.index > after:
             pending[record.index] = Entry(record.index, record.term, record.body, record.kind)
@@ -195,6 +204,7 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
 
 
 def _indexes_up_to(last: int, entries: dict[int, Entry]) -> list[int]:
+    """Return the indexes up to `last`. The entries must have been inserted in the order of their indexes."""
     return list(takewhile(lambda index: index <= last, entries))
 
 

@@ -11,6 +11,10 @@ new base backup.
 
 A member reports what the files at the destination can restore (coverage.py), not what it has uploaded. Shipping,
 listing, base backups and pruning are separate tasks, so that a request that hangs holds up only one of them.
+
+A *timeline* is one cluster's folder at the destination. It has *base backups* of the whole state, *parts* with the log
+entries after them, and a heartbeat that says how far the cluster had come. An `Identity` recognises a destination
+folder, so that the empty mount point of a missing share is not mistaken for it.
 """
 
 import asyncio
@@ -52,12 +56,12 @@ log = structlog.get_logger(__name__)
 
 SHIP_SECONDS: Final = 2.0
 HEARTBEAT_SECONDS: Final = 8.0  # below point_in_time.LOSS_SECONDS, so that a running cluster can be restored to now
-CHECK_SECONDS: Final = 0.25
+CHECK_SECONDS: Final = 0.25  # how often the role and due work are checked; also the first delay of a retry
 FOLDER_SECONDS: Final = 5.0  # the time between two checks of a folder's identity
 PRUNE_SECONDS: Final = 3600.0
-READ_BACK_SECONDS: Final = 3600.0
+READ_BACK_SECONDS: Final = 3600.0  # the time between two checks that the shipped files can be read
 STOP_SECONDS: Final = 2.0  # how long a stopping member may take to ship its last entries
-NAME_SECONDS: Final = 3.0
+NAME_SECONDS: Final = 3.0  # how long a backup waits for the cluster to get a timeline
 RETRY_SECONDS_MAX: Final = 4.0
 RENEW_RETRY_SECONDS_MAX: Final = 60.0  # maximum delay before retrying a base backup; each try flushes the store
 WARN_SECONDS: Final = 60.0
@@ -65,6 +69,11 @@ STALE_SECONDS: Final = 60.0  # a longer lag counts as stale; the alert KvstoreLo
 STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
 STEP_IN_SECONDS: Final = 3600.0  # how long a follower ships after taking over, unless a new term begins
 HELD_BYTES_MAX: Final = 256 << 20  # maximum bytes of unshipped Raft log that compaction retains
+LAG_SECONDS_MIN: Final = 0.001  # reported while any write cannot be restored, since a lag of 0 means that all can
+
+_NO_TIMELINE: Final = ""  # the timeline's name until the cluster has one
+_NOT_CACHED: Final = (0, 0)
+_AT_ONCE: Final = 0.0  # a monotonic time that has always passed
 
 
 class _Role(NamedTuple):
@@ -94,12 +103,12 @@ class LogShipper:
         self._peers = peers
         self._features = features
         self._published = published
-        self._is_new = not replica.store.applied_index
+        self._started_empty = not replica.store.applied_index
 
         config = replica.config
         self._is_shared = bool(config.backup_url)
         self._identity: Identity | None = None  # set if the destination is a folder
-        self._local_identity: Identity | None = None
+        self._local_identity: Identity | None = None  # set if there is a --backup-dir beside a --backup-url
         # The backup job shares these buckets, so that it does not write to a folder that has vanished either.
         self.destination = self._open_destination()
         self.local = self.destination
@@ -109,7 +118,7 @@ class LogShipper:
         self._root = self.destination if config.backup_log_retention else None  # None: shipping is off
 
         self._supervisor = Background()
-        self._session = Background()  # the tasks of the current role
+        self._role_tasks = Background()  # the tasks of the current role
         self._writer: TimelineWriter | None = None
         self._coverage: Coverage | None = None  # what the cluster's timeline can restore, once there is a timeline
         self._takeover_term = 0  # the term in which this follower has taken over from the leader
@@ -118,13 +127,14 @@ class LogShipper:
 
         self.failures = 0
         self.last_failure = ""  # the reason of the last failure
-        self._beat_problem = ""
+        self._heartbeat_problem = ""
         self._started = replica.now()
-        self._oldest_write = (0, 0)  # a cache: an index, and the log time of the first write after it
+        self._oldest_write = _NOT_CACHED  # a cache: an index, and the log time of the first write after it
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
 
     def _open_destination(self) -> Bucket | None:
+        """Return the destination, or None if none is set. For a folder, this also sets `_identity`."""
         config = self._replica.config
         location = config.backup_url or config.backup_dir
         if not location:
@@ -137,7 +147,10 @@ class LogShipper:
         return Bucket(location, identity.check)
 
     def _may_have_used_folder(self) -> bool:
-        """At the first start after an upgrade or a restore, the folder is in use unless the setting is new."""
+        """Whether the cluster may have shipped to the folder although this member has no record of that.
+
+        That is so at the first start after a restore, or after an upgrade from a release that kept no such records.
+        """
         replica = self._replica
         if not replica.cluster.timeline():
             is_restored = bool(replica.cluster.lineage())
@@ -163,7 +176,7 @@ class LogShipper:
 
     @property
     def is_heartbeat_refused(self) -> bool:
-        return bool(self._beat_problem)
+        return bool(self._heartbeat_problem)
 
     @property
     def corrupt_files(self) -> int:
@@ -188,7 +201,7 @@ class LogShipper:
         lag = 0.0
         since = self._unrestorable_since(coverage)
         if since is not None:
-            lag = max((replica.log_time() - since) / 1e9, 0.001)
+            lag = max((replica.log_time() - since) / 1e9, LAG_SECONDS_MIN)
 
         unlisted_seconds = replica.now() - coverage.listed_at
         if unlisted_seconds > max(STALE_SECONDS, 2 * coverage.audit_seconds):
@@ -199,9 +212,10 @@ class LogShipper:
         """Return the log time of the oldest write that cannot be restored, or None if there is none.
 
         If that write has been compacted out of the Raft log, return the time of the last restorable state instead.
+        Shipped files have cluster times, which adding `read_offset` converts to log times.
         """
         store = self._replica.store
-        if coverage.point is None:
+        if coverage.point is None:  # nothing can be restored, so count from the timeline's beginning
             return started_at(coverage.timeline.name) + read_offset(store)
         safe_index = coverage.restorable
         if self._writer is not None:
@@ -234,7 +248,7 @@ class LogShipper:
         if self._root is None:
             return None
         lag = self.lag_seconds
-        problem = self.folder_problem or self._beat_problem
+        problem = self.folder_problem or self._heartbeat_problem
         if not problem and self.corrupt_files:
             problem = f"{self.corrupt_files} files are corrupt; run `kvctl backup verify --delete-corrupt DESTINATION`"
         return ShippingStatus(
@@ -295,12 +309,12 @@ class LogShipper:
             return
         with suppress(KvError, TimeoutError):
             async with asyncio.timeout(NAME_SECONDS):
-                await self._begin_timeline("")
+                await self._begin_timeline(replaces=_NO_TIMELINE)
 
     async def stop(self) -> None:
         """Ship the last entries, if that is quick. Call it before the log is closed."""
         await self._supervisor.stop()
-        await self._session.stop()
+        await self._role_tasks.stop()
         if self._writer is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(STOP_SECONDS):
@@ -316,7 +330,9 @@ class LogShipper:
             return
         self._supervisor.start(self._check_permission(root))
         if self._replica.config.backup_on_bootstrap == "restore":
-            self._supervisor.start(self._repeat(partial(self._check_choice, root), READ_BACK_SECONDS, WARN_SECONDS))
+            self._supervisor.start(
+                self._repeat(partial(self._check_restore_choice, root), READ_BACK_SECONDS, WARN_SECONDS)
+            )
 
         previous = None
         while True:
@@ -330,16 +346,17 @@ class LogShipper:
     async def _watch_folders(self) -> None:
         if self._identity is not None:
             if self._joins_shared_log():
+                # Record that the folder is in use, so that an empty folder is never accepted in its place.
                 await self._retry(partial(in_daemon_thread, self._identity.expect), RETRY_SECONDS_MAX)
-            self._supervisor.start(_watch(self._identity))
+            self._supervisor.start(_watch_folder(self._identity))
         if self._local_identity is not None:
-            self._supervisor.start(_watch(self._local_identity))
+            self._supervisor.start(_watch_folder(self._local_identity))
 
     def _joins_shared_log(self) -> bool:
         """Whether this member is new in a cluster that already ships to the destination."""
         if self._root is None or not self._is_shared:
             return False
-        return self._is_new and bool(self._replica.cluster.timeline())
+        return self._started_empty and bool(self._replica.cluster.timeline())
 
     def _current_role(self) -> _Role:
         replica = self._replica
@@ -348,17 +365,17 @@ class LogShipper:
         return _Role(replica.cluster.timeline(), term, ships=self._is_in_charge or has_taken_over)
 
     async def _switch_role(self, root: Bucket, role: _Role, previous: _Role | None) -> None:
-        await self._session.stop()
+        await self._role_tasks.stop()
         if previous is None or role.timeline != previous.timeline:
             self._coverage = Coverage(root, role.timeline, self._replica.now) if role.timeline else None
-            self._oldest_write = (0, 0)
+            self._oldest_write = _NOT_CACHED
         self._writer = None
-        self._beat_problem = ""
+        self._heartbeat_problem = ""
 
         if role.ships:
-            self._session.start(self._ship(root, self._coverage))
+            self._role_tasks.start(self._ship(root, self._coverage))
         else:
-            self._session.start(self._stand_by(self._coverage, role.term))
+            self._role_tasks.start(self._stand_by(self._coverage, role.term))
 
     def _warn_if_stale(self) -> None:
         """Warn about a stale shipped log even if no attempt has failed, since a hanging destination raises no error."""
@@ -377,9 +394,10 @@ class LogShipper:
     async def _check_permission(self, root: Bucket) -> None:
         """Check for delete permission at startup. Otherwise, a missing permission would be noticed only days later."""
         with suppress(BackupError):  # shipping reports all other errors
+            # No such file exists. The request only shows whether a deletion would be forbidden.
             await _if_permitted(in_daemon_thread(lambda: root.delete(f"{FOLDER}/permission-check")))
 
-    async def _check_choice(self, root: Bucket) -> None:
+    async def _check_restore_choice(self, root: Bucket) -> None:
         """Warn in advance if --backup-on-bootstrap=restore would be unable to decide which backups to restore.
 
         That happens, for example, after a restore from a backup file, or when a staging cluster ships here too.
@@ -409,18 +427,19 @@ class LogShipper:
         self._takeover_until = self._replica.now() + STEP_IN_SECONDS
 
     async def _ship(self, root: Bucket, coverage: Coverage | None) -> None:
+        """Run the tasks of a shipping member. Without a timeline, only propose one, which changes the role."""
         if coverage is None:
-            await self._retry(lambda: self._begin_timeline(""), RETRY_SECONDS_MAX)
+            await self._retry(lambda: self._begin_timeline(replaces=_NO_TIMELINE), RETRY_SECONDS_MAX)
             return
 
-        writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
+        writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._role_tasks)
         await self._retry(lambda: writer.resume(root), RETRY_SECONDS_MAX)
         self._writer = writer
 
-        self._session.start(self._repeat(lambda: self._beat(writer), HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
-        self._session.start(self._audit(writer, coverage))
-        self._session.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
-        self._session.start(self._repeat(lambda: self._prune(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))
+        self._role_tasks.start(self._repeat(lambda: self._beat(writer), HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
+        self._role_tasks.start(self._audit(writer, coverage))
+        self._role_tasks.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
+        self._role_tasks.start(self._repeat(lambda: self._prune(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))
         await self._repeat(writer.ship, SHIP_SECONDS, RETRY_SECONDS_MAX)
 
     async def _beat(self, writer: TimelineWriter) -> None:
@@ -429,13 +448,15 @@ class LogShipper:
             await writer.beat()
         except BucketError as error:
             if not isinstance(error, Transient):
-                self._beat_problem = (
+                self._heartbeat_problem = (
                     f"cannot overwrite `{ALIVE}`, so a restore may prefer a copy of this cluster: {error}"
                 )
             raise
-        self._beat_problem = ""
+        self._heartbeat_problem = ""
 
     async def _audit(self, writer: TimelineWriter, coverage: Coverage) -> None:
+        """Regularly check that the shipped files still exist, and more rarely that they can be read."""
+
         async def read_back() -> None:
             with suppress(Forbidden):  # `writer.resume` has already logged the missing permission
                 await writer.read_back()
@@ -459,12 +480,13 @@ class LogShipper:
         assert self._coverage is not None
         name = self._coverage.timeline.name
         log.warning("the shipped log has entries that this cluster lacks, so a new timeline begins", old=name)
-        await self._begin_timeline(name)
+        await self._begin_timeline(replaces=name)
 
     async def _renew(self, writer: TimelineWriter) -> None:
+        """Take a new base backup if one is due, and then have the older files pruned."""
         if writer.needs_base:
             await writer.renew()
-            self._prune_at = 0.0
+            self._prune_at = _AT_ONCE
 
     async def _prune(self, writer: TimelineWriter) -> None:
         """Prune the shipped log when due. A failure waits for the next regular run, since deleting may be forbidden."""
@@ -504,7 +526,7 @@ class LogShipper:
 
         self._warn_at = self._replica.now() + WARN_SECONDS
         if isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED:
-            self._prune_at = 0.0  # pruning may make room
+            self._prune_at = _AT_ONCE  # pruning may make room
         log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))
 
 
@@ -516,7 +538,7 @@ def _reason_of(error: Exception) -> str:
     return repr(error)
 
 
-async def _watch(identity: Identity) -> None:
+async def _watch_folder(identity: Identity) -> None:
     """Check a folder regularly, so that it is known before the first backup job, and its problem is up to date."""
     logged = ""
     while True:

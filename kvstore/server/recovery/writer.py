@@ -1,4 +1,10 @@
-"""Appends a member's entries to a timeline, checks it, and renews its base backup. shipper.py decides when."""
+"""Appends a member's entries to a timeline, checks it, and renews its base backup. shipper.py decides when.
+
+A *timeline* is one cluster's shipped log: *base backups* of the whole state, and *parts*, which are files of
+consecutive log entries. A file's `last` is the index of its last entry. The `Coverage` knows which files exist and what
+they can restore. An entry's *fingerprint*, its term and time, tells it from the entry that a clone of the cluster has
+at the same index.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -37,9 +43,10 @@ T = TypeVar("T")
 # A new base backup is due when the log shipped since the last backup is larger than both RENEW_BYTES and that backup.
 # For a smaller log, copying the store would cost more than replaying the log.
 RENEW_BYTES: Final = 256 << 20
-RENEW_PARTS: Final = 10_000
-RENEW_SECONDS: Final = 86_400.0
+RENEW_PARTS: Final = 10_000  # a new base backup is also due after this many parts,
+RENEW_SECONDS: Final = 86_400.0  # or when the parts span this long
 COUNT_SECONDS: Final = 0.05  # how long an upload waits for a new key count before it uses the previous count
+_UNENCRYPTED: Final = b""  # stands for the key of a readable file that has none
 
 
 class Diverged(Exception):
@@ -73,12 +80,12 @@ class TimelineWriter:
         self._bucket = coverage.timeline.bucket
         self._session = session
 
-        self._previous = ""  # the fingerprint of entry `shipped`, if it is known
+        self._shipped_fingerprint = ""  # the fingerprint of entry `shipped`, if it is known
         # The key changes only at a base backup, so that any point in time can be restored with a single key.
-        self._keys: list[_KeyPeriod] = []  # oldest first
+        self._key_periods: list[_KeyPeriod] = []  # oldest first
         self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
         self._own_parts: set[Part] = set()  # the parts that are taken to be of this cluster, not of a clone
-        self._key_count: int | None = None
+        self._key_count: int | None = None  # the number of keys in the store, once they have been counted
         self._counting: asyncio.Task[None] | None = None
         self._lacks_room = False  # whether the destination has no room for a base backup
         self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
@@ -86,19 +93,20 @@ class TimelineWriter:
 
     async def resume(self, root: Bucket) -> None:
         """Find where the timeline ends. `root` is the destination that holds all timelines. Raises Diverged."""
-        self._keys = [_KeyPeriod(0, await in_daemon_thread(self._backups.key))]
+        self._key_periods = [_KeyPeriod(after=0, key=await in_daemon_thread(self._backups.key))]
         await self.audit()
+        # An empty timeline begins at the current state, which its first base backup will hold.
         self.shipped = self._coverage.next_part_after or self._store.applied_index
 
         try:
             await self.read_back()
             # A new timeline has no files yet, so it cannot show whether the destination is encrypted.
-            is_new_and_plain = self._coverage.base is None and self._keys[0].key is None
+            is_new_and_plain = self._coverage.base is None and self._key_periods[0].key is None
             if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
                 raise missing_key(root.location)
         except Forbidden as error:
             log.info("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
-            if self._keys[0].key is None:
+            if self._key_periods[0].key is None:
                 log.warning(UNCHECKED_PLAINTEXT, to=root.location)
             self._wants_base = True
         log.info("shipping the log", to=self._bucket.location, index=self.shipped)
@@ -108,16 +116,16 @@ class TimelineWriter:
     async def audit(self) -> None:
         """List the timeline's files again, since some may have vanished. Raises Diverged."""
         coverage = self._coverage
-        before = self._coverage.restorable
+        restorable_before = self._coverage.restorable
         await coverage.list_all()
-        if coverage.restorable < before:
+        if coverage.restorable < restorable_before:
             log.warning("shipped files are gone or corrupt, so a new base backup is taken", index=coverage.restorable)
         if coverage.last > self._store.applied_index:
-            await self._replica.linearizable()
+            await self._replica.linearizable()  # this member may merely be behind
             if coverage.last > self._store.applied_index:
                 raise Diverged
         await self._check_for_clone()
-        await self._check_key()
+        await self._notice_key_change()
 
     async def _check_for_clone(self) -> None:
         """Compare the newest parts that this member has not written with its own log. Raises Diverged.
@@ -125,13 +133,13 @@ class TimelineWriter:
         A cloned machine ships to the same timeline. If it is behind this cluster, only its entries give it away.
         """
         listed = set(self._coverage.parts)
-        if self.shipped:
+        if self.shipped:  # 0 during `resume`, which compares the last part itself
             foreign = sorted(listed - self._own_parts)
             with suppress(Forbidden):
-                for part in foreign[-2:]:  # the newest may be the one that this member is uploading
-                    await self._compare(part, (), with_body=False)
+                for part in foreign[-2:]:  # two, since the newest may be the one that this member is uploading
+                    await self._compare(part, keys=(), with_body=False)
         self._own_parts |= listed
-        self._own_parts.intersection_update(self._coverage.parts)
+        self._own_parts.intersection_update(self._coverage.parts)  # forget the parts that are no longer listed
 
     async def read_back(self) -> None:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
@@ -142,25 +150,29 @@ class TimelineWriter:
             # If the part ends before the base backup, read only its header. Restoring the latest state does not need
             # such a part, and it may be encrypted with an earlier key.
             is_needed = coverage.base is None or part.last > coverage.base.last
-            last_entry = await self._compare(part, keys, with_body=is_needed)
-            if last_entry and part.last == self.shipped:
-                self._previous = last_entry
+            last_fingerprint = await self._compare(part, keys, with_body=is_needed)
+            if last_fingerprint and part.last == self.shipped:
+                self._shipped_fingerprint = last_fingerprint
 
+        # For an unusable base backup, `_read` returns None and makes the next older one `coverage.base`.
         while (base := coverage.base) is not None:
-            key = await self._read(base, partial(_key_of, self._timeline, base, keys))
-            current_key = self._keys[-1].key or b""
+            key = await self._read(base, partial(_encryption_key_of, self._timeline, base, keys))
+            current_key = self._key_periods[-1].key or _UNENCRYPTED
             if key != current_key:
                 self._wants_base = True
             if key is not None:
                 break
 
     async def _compare(self, part: Part, keys: Sequence[bytes], *, with_body: bool) -> str | None:
-        """Return the fingerprint of a part's last entry, or None if the part is unusable. Raises Diverged."""
-        shipped = await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, with_body))
-        own = applied_entries(self._storage, self._store, part.last, part.last)
-        if shipped and own and fingerprint(own[0]) != shipped:
+        """Raise Diverged if a part's last entry differs from the one in this member's log.
+
+        Returns the fingerprint of that entry, or None if the part is unusable.
+        """
+        shipped_fingerprint = await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, with_body))
+        own_entries = applied_entries(self._storage, self._store, part.last, part.last)
+        if shipped_fingerprint and own_entries and fingerprint(own_entries[0]) != shipped_fingerprint:
             raise Diverged
-        return shipped
+        return shipped_fingerprint
 
     async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
         """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
@@ -178,18 +190,19 @@ class TimelineWriter:
         await self._coverage.list_all()
         return None
 
-    async def _check_key(self) -> None:
-        if await in_daemon_thread(self._backups.key) != self._keys[-1].key:
+    async def _notice_key_change(self) -> None:
+        if await in_daemon_thread(self._backups.key) != self._key_periods[-1].key:
             self._wants_base = True
 
     async def beat(self) -> None:
         """Store a heartbeat, unless the cluster has no quorum."""
-        time = self._now()
+        time = self._cluster_time()
         with suppress(KvError):
             await self._replica.linearizable()
             await in_daemon_thread(partial(self._timeline.write_heartbeat, Heartbeat(time, self._store.applied_index)))
 
-    def _now(self) -> int:
+    def _cluster_time(self) -> int:
+        """Return the cluster's time in nanoseconds, but no later time than a majority of the clocks confirms."""
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._store))
 
     # Parts
@@ -204,10 +217,11 @@ class TimelineWriter:
                 self._skip()
                 return
             async with self._shipping:
-                while len(self._keys) > 1 and self._keys[1].after <= self.shipped:
-                    del self._keys[0]
+                # Drop the periods that are shipped completely, so that the first one has the key for the next part.
+                while len(self._key_periods) > 1 and self._key_periods[1].after <= self.shipped:
+                    del self._key_periods[0]
                 # A part has a single key, so it ends at the next change of the key.
-                key_changes = [period.after for period in self._keys[1:]]
+                key_changes = [period.after for period in self._key_periods[1:]]
                 entries = await self._next_entries(min([applied, *key_changes]))
                 if entries:
                     await self._write_part(entries)
@@ -222,13 +236,13 @@ class TimelineWriter:
             self.shipped = self._store.applied_index
             if not self._lacks_room:
                 log.warning("entries left the log before they were shipped, so a new base backup is taken")
-        self._previous = ""
+        self._shipped_fingerprint = ""
 
     async def _next_entries(self, high: int) -> list[Entry]:
         """Read as many entries as can be uploaded in a few seconds, so that a backlog becomes restorable in steps."""
         entries: list[Entry] = []
         low = self.shipped + 1
-        room = self._bucket.link.window
+        room = self._bucket.link.window  # in bytes
         while low <= high and room > 0:
             batch = applied_entries(self._storage, self._store, low, high, room)
             if not batch:
@@ -241,18 +255,21 @@ class TimelineWriter:
 
     async def _write_part(self, entries: list[Entry]) -> None:
         times = (entry_time(entry) for entry in reversed(entries))
-        time = next(filter(None, times), self._store.last_entry_time)  # an entry without requests has no time
+        log_time = next(filter(None, times), self._store.last_entry_time)  # an entry without requests has no time
         size = sum([len(entry.data) for entry in entries])
-        part = Part(entries[-1].index, entries[0].index, size, max(time - read_offset(self._store), 0))
-        header = PartHeader(self._timeline.name, self._previous, fingerprint(entries[-1]), await self._count_keys())
-        key = self._keys[0].key
+        cluster_time = max(log_time - read_offset(self._store), 0)
+        part = Part(last=entries[-1].index, first=entries[0].index, data_bytes=size, time=cluster_time)
+        header = PartHeader(
+            self._timeline.name, self._shipped_fingerprint, fingerprint(entries[-1]), await self._count_keys()
+        )
+        key = self._key_periods[0].key
 
         await self._require_room(size)
-        await self._check_key()
+        await self._notice_key_change()
         stored = await in_daemon_thread(lambda: self._timeline.write_part(part, header, encode_entries(entries), key))
 
         self.shipped = part.last
-        self._previous = header.last
+        self._shipped_fingerprint = header.last
         self._own_parts.add(stored)
         self._coverage.add(stored)
 
@@ -304,7 +321,8 @@ class TimelineWriter:
                 self._use_key(key)
                 header = frozen.header
                 base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
-                while base.name in self._coverage.corrupt:  # an idle cluster would reuse the name, and so the mark
+                # Files are marked as corrupt by name. An idle cluster would produce the same name again, so vary it.
+                while base.name in self._coverage.corrupt:
                     base = base._replace(time=base.time + 1)
                 await in_daemon_thread(lambda: self._bucket.put(base.name, frozen.encoded(key), base.size))
         finally:
@@ -321,8 +339,9 @@ class TimelineWriter:
         self._lacks_room = False
 
     def _use_key(self, key: bytes | None) -> None:
-        if key != self._keys[-1].key:
-            self._keys.append(_KeyPeriod(self._store.applied_index, key))
+        """Encrypt the entries that are applied from now on with `key`. A new key needs a new base backup."""
+        if key != self._key_periods[-1].key:
+            self._key_periods.append(_KeyPeriod(self._store.applied_index, key))
             self._wants_base = True
 
     async def drop_past(self) -> None:
@@ -337,7 +356,8 @@ class TimelineWriter:
         log.info("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 
     async def prune(self) -> None:
-        since = self._now() - int(self._replica.config.backup_log_retention * 1e9)
+        """Delete the files that are older than the retention period, and newer ones too if the disk is short."""
+        since = self._cluster_time() - int(self._replica.config.backup_log_retention * 1e9)
         store_bytes = self._store.engine.size_bytes()
         unusable = self._coverage.unusable | self._coverage.corrupt
         early = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))
@@ -348,12 +368,12 @@ class TimelineWriter:
 def _last_fingerprint(timeline: Timeline, part: Part, keys: Sequence[bytes], with_body: bool) -> str:
     with timeline.open_part(part, keys) as (header, decoder):
         if with_body:
-            body_of(part, decoder)
+            body_of(part, decoder)  # read only to verify it
         return header.last
 
 
-def _key_of(timeline: Timeline, base: Base, keys: Sequence[bytes]) -> bytes:
-    """Return the key that a base backup was encrypted with, or b"" if it is not encrypted."""
+def _encryption_key_of(timeline: Timeline, base: Base, keys: Sequence[bytes]) -> bytes:
+    """Return the key that a base backup was encrypted with, or _UNENCRYPTED."""
     with timeline.open_base(base, keys) as archive:
-        next(archive.decoder.pieces(), None)
-        return archive.decoder.key or b""
+        next(archive.decoder.pieces(), None)  # decoding the first piece shows that the key fits
+        return archive.decoder.key or _UNENCRYPTED

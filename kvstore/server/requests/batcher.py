@@ -49,7 +49,8 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # maximum queued bytes, counted sep
 FORWARDED_REQUESTS_MAX: Final = 20_000  # maximum number of forwarded requests in the queue
 # Allowance on top of the request size limit, so that adding an idempotency tag never makes a request too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
-NOT_HANDED_OUT: Final = -1
+NOT_HANDED_OUT: Final = -1  # in place of a term: the node has not taken the request yet
+NO_TIME: Final = 0  # the time of a batch that is not a log entry
 DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which deadlines are checked
 TOO_DEEP: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; up to 48 levels of txns are supported"
@@ -64,7 +65,7 @@ class _Arrival:
 
     def __init__(self, op: Op, since: float) -> None:
         self.op = op
-        self.since = since
+        self.since = since  # the arrival time by the member's clock, for the deadline
         self.began = Histogram.now()  # the arrival time by the histograms' clock
 
 
@@ -110,7 +111,7 @@ class Batcher(ProposalSource):
         round_trip: in seconds; it decides how many entries may be in flight.
         """
         self._boot = boot
-        self._head = encode_head(member_id, boot)
+        self._head = encode_head(member_id, boot)  # the encoded fields with which all of our requests begin
         self._request_bytes_max = request_bytes_max
         self._timeout = timeout
         self._term = term
@@ -211,22 +212,23 @@ class Batcher(ProposalSource):
     # Called by the node
 
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
+        """Return the leader's next entry or a follower's next Forward as a list of one item, or [] if none is due."""
         self._leading = leading
         if self.may_begin is not None:
             if not self.may_begin():
                 return []
             self.may_begin = None
 
-        taken = self._take(bytes_max, leading)
+        batches = self._take(bytes_max, leading)
         # Refuse requests that are nested too deeply. Protobuf parses only 100 levels, and the batch adds some. An entry
         # that cannot be parsed would stop every member, even after a restart. Forwarded requests need no check, since
         # they have already been parsed inside a batch.
-        while taken and self._taken and not is_readable(taken[0]):
-            too_deep = [waiting for waiting in self._taken if not is_readable(encode_batch(0, [waiting.data]))]
+        while batches and self._taken and not is_readable(batches[0]):
+            too_deep = [waiting for waiting in self._taken if not is_readable(encode_batch(NO_TIME, [waiting.data]))]
             self._fail(too_deep, TOO_DEEP)
             self._put_back()
-            taken = self._take(bytes_max, leading)
-        return taken
+            batches = self._take(bytes_max, leading)
+        return batches
 
     def _take(self, bytes_max: int, leading: bool) -> list[bytes]:
         """Return the next batch as a list of one item, or an empty list if no batch is due."""
@@ -240,15 +242,15 @@ class Batcher(ProposalSource):
 
         if leading and not self._knows_time():
             return []
-        level_request: bytes | None = b""
+        level_request: bytes | None = b""  # empty: nothing to prepend
         if leading and self.first_request is not None:
             level_request = self.first_request()
-        if level_request is None:
+        if level_request is None:  # a new cluster's feature level is not decided yet
             return []
 
         limit = min(bytes_max, ENTRY_BYTES_MAX)
-        is_ahead = leading and self._unapplied() > 1
-        full_bytes = limit if is_ahead else min(limit, FULL_BYTES)
+        has_several_in_flight = leading and self._unapplied() > 1
+        full_bytes = limit if has_several_in_flight else min(limit, FULL_BYTES)
         if not self._is_full(full_bytes) and self._should_wait(leading):
             self._is_lingering = True
             return []
@@ -261,7 +263,7 @@ class Batcher(ProposalSource):
         requests: list[bytes] = []
         self._take_own(requests, bytes_max, ENTRY_REQUESTS_MAX)
         self._drop_forwarded()
-        return [encode_batch(0, requests)] if requests else []
+        return [encode_batch(NO_TIME, requests)] if requests else []
 
     def _make_entry(self, bytes_max: int, level_request: bytes) -> list[bytes]:
         """Encode the leader's next entry. If forwarded requests are waiting, our own get at most half of it."""
@@ -273,7 +275,12 @@ class Batcher(ProposalSource):
             return []
 
         if level_request:  # it gets sequence 0, since nobody waits for its result
-            requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level_request, 0, "", 0, ""))
+            requests.insert(
+                0,
+                encode_tail(
+                    self._head, Op.FEATURE_LEVEL, level_request, sequence=0, user="", auth_revision=0, request_id=""
+                ),
+            )
         return [encode_batch(self._stamp(), requests)]
 
     def _take_own(self, requests: list[bytes], bytes_max: int, count_max: int) -> int:
@@ -308,6 +315,7 @@ class Batcher(ProposalSource):
         return bool(self._queue or self._forwarded)
 
     def receive(self, sender: NodeId, data: list[bytes]) -> None:
+        """Queue the requests that a follower has forwarded. Those that do not fit are dropped, and time out there."""
         fail("batchBeforeReceive")
         for item in data:
             try:
@@ -328,6 +336,7 @@ class Batcher(ProposalSource):
                 self._forwarded_bytes += len(encoded)
 
     def returned(self, data: list[bytes], error: RaftError) -> None:
+        """Queue the requests of the last `take` again, since the node has neither appended nor sent them."""
         self._put_back()
 
     def _put_back(self) -> None:
@@ -369,11 +378,11 @@ class Batcher(ProposalSource):
             if waiting is not None:
                 waiting.done(result)
                 if waiting.arrival is not arrival:
-                    _measure(arrival, True, together)
+                    _measure(arrival, was_applied=True, count=together)
                     arrival = waiting.arrival
                     together = 0
                 together += 1
-        _measure(arrival, True, together)
+        _measure(arrival, was_applied=True, count=together)
 
         if results:
             # A follower always pipelines, since it forwards without waiting for its earlier requests.
@@ -414,7 +423,7 @@ class Batcher(ProposalSource):
         for waiting in due:
             del self._waiting[waiting.sequence]
             waiting.done(self._timeout_error(waiting.arrival.since))
-            _measure(waiting.arrival, False)
+            _measure(waiting.arrival, was_applied=False)
         self.failed += len(due)
 
     def stop(self) -> None:
@@ -426,7 +435,7 @@ class Batcher(ProposalSource):
         for waiting in lost:
             self._waiting.pop(waiting.sequence, None)
             waiting.done(error)
-            _measure(waiting.arrival, False)
+            _measure(waiting.arrival, was_applied=False)
         self.failed += len(lost)
 
 

@@ -12,7 +12,7 @@ as a majority has agreed on the time in that leader's term.
 from collections.abc import Callable
 from typing import Final, NamedTuple, final
 
-SLEW_DIVISOR: Final = 10
+SLEW_DIVISOR: Final = 10  # an adjustment is at most a tenth of the time since the last one
 # Maximum size of one clock adjustment. Entry times never decrease, so after a backward adjustment they stand still
 # until the clock catches up. A small limit keeps that pause short.
 SLEW_MAX_NS: Final = 100_000_000
@@ -34,7 +34,8 @@ class Bounds(NamedTuple):
         if len(clocks) < quorum:
             return None
         clocks = sorted(clocks)
-        return cls(clocks[-quorum], clocks[quorum - 1])
+        # With three voters, the clocks [1, 5, 9] give (5, 5). If only [1, 9] are known, they give (1, 9).
+        return cls(earliest=clocks[-quorum], latest=clocks[quorum - 1])
 
     @property
     def is_agreed(self) -> bool:
@@ -56,7 +57,7 @@ class EntryClock:
         self._agreed_term = 0  # the latest term in which this member led and a majority agreed on the time
 
     def stamp(self, applied_time: int) -> int:
-        """Return a time that is later than the previous stamp and than `applied_time`."""
+        """Advance the clock beyond the previous stamp and `applied_time` (that of the last entry), and return it."""
         now = self._monotonic()
         if applied_time > self._last:
             self._last = applied_time
@@ -67,12 +68,12 @@ class EntryClock:
     def steer(self, bounds: Bounds, led_term: int) -> None:
         """Move towards the bounds. led_term: the term in which this member leads; 0 if it does not."""
         now = self._monotonic()
-        slew = min((now - self._steered_at) // SLEW_DIVISOR, SLEW_MAX_NS)
+        adjustment_max = min((now - self._steered_at) // SLEW_DIVISOR, SLEW_MAX_NS)
         time = self._base + now
-        error = bounds.nearest(time) - time
-        time += max(-slew, min(slew, error))
+        deviation = bounds.nearest(time) - time
+        time += max(-adjustment_max, min(adjustment_max, deviation))
 
-        if led_term > self._agreed_term:
+        if led_term > self._agreed_term:  # a new leader may jump forward
             time = max(time, bounds.earliest)
             if bounds.is_agreed:
                 self._agreed_term = led_term

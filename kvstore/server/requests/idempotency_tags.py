@@ -1,4 +1,10 @@
-"""Makes the idempotency tag of a call, which goes into the log with its request (state/receipts.py)."""
+"""Makes the idempotency tag of a call, which goes into the log with its request (state/receipts.py).
+
+    tag = digest of the request + generation + idempotency key
+
+The digest tells a repeat from another request with the same key. The *generation* is the time bucket of a key that
+begins with a timestamp, and OPAQUE for any other key.
+"""
 
 import re
 from functools import lru_cache
@@ -14,9 +20,9 @@ from kvstore.rpc.server.base import Caller
 from kvstore.state.command import Op
 from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
 
-_TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")  # the start of a timestamped key: milliseconds in hexadecimal
-_TIME_LENGTH: Final = 14  # the length of that start
-_hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
+_TIMESTAMP: Final = re.compile(r"@(?P<milliseconds>[0-9a-f]{12})\.")  # the start of a key like "@019b76daa800.x7"
+_TIMESTAMP_LENGTH: Final = 14  # the length of that start
+_new_digest: Final = blake2b(digest_size=DIGEST_BYTES).copy  # copying an empty hash is faster than creating one
 # The message type of each kind of write, keyed by the `method` argument of `idempotency_tag_of`. The byte after
 # Op.KEYS is the protobuf tag of the request's field in a KeysOp.
 _MESSAGES: Final[dict[bytes, Any]] = {
@@ -44,8 +50,8 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
 
-    digest = _hasher()
-    generation = _generation(key[:_TIME_LENGTH])
+    digest = _new_digest()
+    generation = _generation(key[:_TIMESTAMP_LENGTH])
     # A timestamped key is reused only by the client that generated it, which resends identical bytes. Other keys may be
     # reused by a different client with a different encoding, so their requests are normalised before hashing.
     if generation == OPAQUE and method in _MESSAGES:
@@ -71,7 +77,7 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
 
     raw = request.SerializeToString()
     if isinstance(request, KeysTxnRequest) and _is_etcd_txn(raw):
-        method = bytes([Op.TXN])
+        method = bytes([Op.TXN])  # the same txn has the same digest through either RPC
     return method + raw
 
 
@@ -101,4 +107,7 @@ def _generation(start: str) -> bytes:
 
     The result is cached because, under load, many keys begin with the same millisecond.
     """
-    return generation_of(int(start[1:-1], 16)) if _TIMED.fullmatch(start) else OPAQUE
+    timestamp = _TIMESTAMP.fullmatch(start)
+    if timestamp is None:
+        return OPAQUE
+    return generation_of(int(timestamp["milliseconds"], 16))

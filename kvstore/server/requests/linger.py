@@ -31,7 +31,7 @@ class BatchLinger:
         """later: the event loop's call_later. wake: called when a wait times out."""
         self._later = later
         self._wake = wake
-        self._target = 0  # how many requests the next batch waits for
+        self._target = 0  # how many requests the next batch waits for; 0 while it does not wait
         self._timer: asyncio.TimerHandle | None = None
         self._skips = 0  # how many more batches are sent without waiting
         self._next_skips = 1  # how many batches will skip the wait if the next wait times out
@@ -51,7 +51,7 @@ class BatchLinger:
         self._timer = self._later(seconds, self._give_up)
 
     def should_wait(self, waiting: int) -> bool:
-        """Whether a batch with `waiting` requests should wait for more."""
+        """Whether a batch with `waiting` requests should wait for more. If not, the wait ends as a success."""
         if waiting < self._target:
             return True
         if self._timer is not None:

@@ -35,7 +35,10 @@ class Proposal:
 
     def decode(self) -> Request:
         """Return the request as apply will see it, but without its origin. Raises DecodeError."""
-        return Request.FromString(encode_request(self.op, self.raw, 0, 0, 0, self.user, self.auth_revision))
+        encoded = encode_request(
+            self.op, self.raw, member=0, boot=0, sequence=0, user=self.user, auth_revision=self.auth_revision
+        )
+        return Request.FromString(encoded)
 
 
 @final

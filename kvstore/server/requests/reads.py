@@ -57,11 +57,11 @@ class ReadBarrier:
         self._timeout = timeout  # in seconds; the same for all callers, so the oldest times out first
         self._timeout_error = timeout_error
         self._rounds: dict[int, Callers] = {}  # the callers of each round in flight, by its number
-        self._begun = 0  # the number of the newest round
+        self._last_round = 0  # the number of the newest round
         self._waiting: Callers = deque()  # the callers that wait for the next round
         self._callers = 0  # how many callers wait, for any round
-        self._complete = float("-inf")  # the store has every write that was acknowledged before this time
-        self._reads = 0  # how many reads wait for the next round
+        self._complete_until = float("-inf")  # the store has every write that was acknowledged before this time
+        self._waiting_reads = 0  # how many reads wait for the next round
         self._linger = BatchLinger(get_running_loop().call_later, self._begin_round)
         self._may_begin = False  # false before `start`, and while a round's task is spawned but not yet running
         self._stopped = False
@@ -82,33 +82,34 @@ class ReadBarrier:
         else:
             self._waiting.append((now, done))
             self._callers += 1
-            self._reads += reads
+            self._waiting_reads += reads
             self._begin_round()
 
     def staleness(self, now: float) -> float:
         """Return an upper bound, in seconds, on how stale the local state is."""
-        return now - self._complete
+        return now - self._complete_until
 
     def _begin_round(self) -> None:
         """Start a round for the waiting callers, unless too many rounds are in flight or the batch is lingering."""
-        if not self._waiting or self._linger.should_wait(self._reads) or not self._may_begin:
+        if not self._waiting or self._linger.should_wait(self._waiting_reads) or not self._may_begin:
             return
         if len(self._rounds) < in_flight_max(self._node.round_trip):
             self._may_begin = False
             self._spawn(self._round())
 
     async def _round(self) -> None:
+        """Run one round for all callers that are waiting when this task starts."""
         self._may_begin = True
         if not self._waiting:  # the callers have timed out, or the barrier has stopped
             return
 
-        self._begun += 1
-        number = self._begun
-        reads = self._reads
+        self._last_round += 1
+        number = self._last_round
+        reads = self._waiting_reads
         last_arrival, _done = self._waiting[-1]
         self._rounds[number] = self._waiting
         self._waiting = deque()
-        self._reads = 0
+        self._waiting_reads = 0
 
         began = get_running_loop().time()
         try:
@@ -120,7 +121,7 @@ class ReadBarrier:
             self.stop()
             return
 
-        self._complete = max(self._complete, last_arrival)  # rounds may complete out of order
+        self._complete_until = max(self._complete_until, last_arrival)  # rounds may complete out of order
         if get_running_loop().time() - began >= SLOW_SECONDS:
             self.slow += 1
         confirmed = self._rounds.pop(number)
@@ -129,7 +130,7 @@ class ReadBarrier:
             done(None)
 
         is_pipelining = in_flight_max(self._node.round_trip) > 1
-        self._linger.answered(reads, self._reads, is_pipelining)
+        self._linger.answered(reads, self._waiting_reads, is_pipelining)
         self._begin_round()
 
     def expire(self, now: float) -> None:

@@ -28,7 +28,8 @@ log = structlog.get_logger(__name__)
 
 HOUR: Final = 3600.0
 SAMPLES: Final = 10  # samples per period, or per hour if that is shorter
-REVISION_SECONDS: Final = 300.0
+REVISION_SECONDS: Final = 300.0  # the interval between two ticks in the mode `revision`
+NOTHING_DUE: Final = 0  # what `tick` returns in place of a revision
 
 
 @final
@@ -44,11 +45,11 @@ class Periodic:
         self._due_at = now + period
 
     def tick(self, now: float, revision: int) -> int:
-        due = 0
+        due = NOTHING_DUE
         if self._samples and now >= self._due_at:
             due = self._samples[0]
         self._samples.append(revision)
-        return due if due != self._compacted_revision else 0
+        return due if due != self._compacted_revision else NOTHING_DUE
 
     def done(self, now: float, revision: int) -> None:
         self._compacted_revision = revision
@@ -67,7 +68,7 @@ class Newest:
     def tick(self, now: float, revision: int) -> int:
         due = revision - self._revisions
         if due <= 0 or due == self._compacted_revision:
-            return 0
+            return NOTHING_DUE
         return due
 
     def done(self, now: float, revision: int) -> None:
@@ -90,7 +91,7 @@ async def compact_if_due(replica: Replica, schedule: Policy) -> None:
     """Take a sample, and compact if the policy says so. Raises KvError."""
     began = replica.now()
     revision = schedule.tick(began, replica.store.current_revision)
-    if revision and replica.leads:
+    if revision != NOTHING_DUE and replica.leads:
         await _compact(replica, revision)
         schedule.done(replica.now(), revision)
         log.info("automatic compaction", revision=revision, took_seconds=round(replica.now() - began, 6))
@@ -100,10 +101,13 @@ async def compact_down_to(replica: Replica, size: int) -> None:
     """Compact so that at most `size` bytes of old revisions are left, counting deleted keys. Raises KvError."""
     store = replica.store
     revisions = range(store.compact_revision + 1, store.current_revision + 1)
-    if not revisions or store.live.total - store.live.keys <= size:
+    old_bytes = store.live.total - store.live.keys  # all that is not compacted, less the current keys
+    if not revisions or old_bytes <= size:
         return
 
     def is_enough(revision: int) -> bool:
+        """Whether a compaction to this revision would leave at most `size` bytes of old revisions."""
+        # A mark records two sizes as of a revision: that of the current keys, and that of all writes so far.
         mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
         if mark == NO_MARK:
             return False

@@ -39,7 +39,7 @@ class Demand:
     messages: Counter[bytes] = field(default_factory=Counter)  # bytes, by the message's key
     other_bytes: int = 0  # they take room too, but are no reason for a refusal by themselves
     is_new_work: bool = False  # False if the request continues work that the cluster has accepted
-    is_report: bool = False  # whether its sender would lose an outcome by giving up
+    is_report: bool = False  # whether a worker reports the outcome of a task, which a refusal must not lose
 
     @property
     def size(self) -> int:
@@ -54,7 +54,7 @@ def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
     demand = Demand(messages=_messages(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
 
-    if command.HasField("feed"):  # the dispatcher asks for room itself
+    if command.HasField("feed"):  # messages for a consumer group; their dispatcher has checked for room
         demand.other_bytes = command.feed.ByteSize() + TASK_BYTES * len(command.feed.changes)
     elif command.HasField("complete"):
         if not _add_completion(demand, store, tasks, command.complete):
@@ -62,10 +62,11 @@ def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
     elif command.HasField("fail") or command.HasField("add_dead_letter"):
         _add_failure(demand, tasks, command)
     elif command.HasField("retry"):
-        _add_journal_entry(demand, store, identity, command.retry.id, 0)
-    else:
+        _add_journal_entry(demand, store, identity, command.retry.id, size=0)
+    else:  # a submission, a schedule, or a write of keys, for which `command` is empty
         _add_tasks(demand, store, command.submit.tasks)
         has_only_duplicates = command.submit.tasks and not demand.queues
+        # Such a request counts as a retry, so its txn does not run either.
         if has_only_duplicates and not command.submit.skip_duplicates:
             return Demand()
         if command.HasField("set_schedule"):
@@ -85,7 +86,10 @@ def task_bytes(task: Task) -> int:
 
 
 def key_cost(txn: AnyTxn | None) -> int:
-    """Return the cost by which a txn may raise NOSPACE. It is 0 for a producer's txn, which the reserve refuses."""
+    """Return the bytes with which a txn counts against the store's quota, and so may raise the NOSPACE alarm.
+
+    A txn with messages or signals counts as 0, because reserve.py refuses it earlier and without an alarm.
+    """
     if _messages(txn) or has_signals(txn):
         return 0
     return txn_cost(txn)
@@ -97,6 +101,7 @@ def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     Only growth is charged, so that a program can still pause a schedule, or set it again, when the store is full.
     """
     rows = TaskRows(store)
+    # A schedule is stored under its name and queue if another queue has taken the plain name.
     stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
     if stored is None:
         stored = read_schedule(rows, schedule.name)
@@ -109,20 +114,21 @@ def _messages(txn: AnyTxn | None) -> Counter[bytes]:
     """Return the size of the largest write to each topic key in the txn."""
     messages: Counter[bytes] = Counter()
     for op in all_ops(txn):
-        key = op.request_put.key or single_key(op)
+        key = op.request_put.key or single_key(op)  # `request_put` is empty for any other operation
         if key.startswith(TOPIC_KEYS) and op_cost(op):
             messages[key] = max(op_cost(op), messages[key])
     return messages
 
 
 def _moves_offset(store: MvccStore, txn: AnyTxn | None) -> bool:
-    """Whether the txn is the `done` of an ordered subscriber."""
+    """Whether the txn acknowledges messages of an ordered subscription: its first write stores the new offset."""
     if txn is None or not txn.success:
         return False
     return is_progress(store.quotas, store.feature_level, txn.success[0].request_put)
 
 
 def _add_tasks(demand: Demand, store: MvccStore, tasks: Sequence[Task]) -> None:
+    """Add the tasks that would be created: those whose id is unused, or belongs to a cancelled task."""
     rows = TaskRows(store)
     for task in tasks:
         id_ = id_in_queue(rows, task.queue, task.id)
@@ -131,11 +137,11 @@ def _add_tasks(demand: Demand, store: MvccStore, tasks: Sequence[Task]) -> None:
 
 
 def _is_cancelled(rows: TaskRows, id_: str) -> bool:
-    """Whether a new task would replace this one. Only an unsuccessful end is read, because a result may be large."""
+    """Whether the task was cancelled. The outcome of a successful task is not read, since it may be large."""
     if rows.get(UNSUCCESSFUL + id_.encode()) is None:
         return False
-    end = read_end(rows, id_)
-    return end is not None and end.state == CANCELLED
+    outcome = read_end(rows, id_)
+    return outcome is not None and outcome.state == CANCELLED
 
 
 def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completion: TaskCompleteRequest) -> bool:
@@ -146,7 +152,8 @@ def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completi
 
     demand.is_report = not is_subscription(attempt.queue)  # a consumer can acknowledge without its writes instead
     if len(completion.result) > ACKNOWLEDGEMENT_BYTES:
-        copies = 2 if attempt.task.HasField("parent") else 1  # the journal of its parent gets one
+        # A child's result is also copied into its parent's journal.
+        copies = 2 if attempt.task.HasField("parent") else 1
         demand.queues[attempt.queue] += copies * len(completion.result)
     if completion.checkpoint.HasField("entry"):
         demand.queues[attempt.queue] += ENTRY_BYTES + completion.checkpoint.entry.ByteSize()

@@ -4,6 +4,9 @@ The policy is part of the replicated state. Until a policy is set, the history's
 cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before their
 disks fill up. History that a subscription has not read is kept beyond the policy, up to a separate size limit
 (server/space/subscription_holds.py).
+
+The API calls the policy a *budget*. A *horizon* gives each key range the revision at which its history begins.
+`a.raised(b)` has the later of the two revisions for each key, and `Horizon()` prunes nothing.
 """
 
 import shutil
@@ -28,6 +31,7 @@ from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
+DAY_SECONDS: Final = 86_400
 FIRST_WARNING_SECONDS: Final = 5.0  # the estimate needs the cluster's time, which a starting member does not know
 WARN_SECONDS: Final = 86_400.0
 PREFIXES_MAX: Final = 64  # maximum number of prefixes with their own age limit; each costs a history scan
@@ -46,7 +50,7 @@ class HistoryPruner:
         self._held_bytes = self._prefix_bytes = 0
         # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
         self._size: HistorySize | None = None
-        self._holder = ""  # the last subscription that was logged as blocking pruning
+        self._logged_holder = ""  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
         if compacted := replica.store.compacted_revision:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
@@ -62,6 +66,7 @@ class HistoryPruner:
     def bytes(self) -> int:
         """The size of the retained history before the compact revision."""
         written = history_bytes(self._replica.store)
+        # `written` overstates the size once single prefixes have been pruned further than the rest.
         return written if self._size is None else min(written, self._size.bytes + self._held_bytes)
 
     @property
@@ -104,26 +109,27 @@ class HistoryPruner:
         """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError."""
         store = self._replica.store
         if store.compacted_revision:
-            return  # the history's size is not known yet (mvcc/history/pruning.py)
+            return  # what an earlier version compacted is still being indexed, so the history's size is unknown
 
         # The messages that topics have dropped go first, or they would push other changes out of the history.
         if starts := await self.subscriptions.prunable_topics():
-            command = HistoryCommand(prune_dropped=Horizon.of_prefixes({b"": 0} | starts).encode())
+            keep_other_keys = {b"": 0}
+            command = HistoryCommand(prune_dropped=Horizon.of_prefixes(keep_other_keys | starts).encode())
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
 
-        before = self.bytes
-        due = await self._due(policy)
-        if due.raised(store.horizon) == store.horizon:
+        bytes_before = self.bytes
+        due = await self._measure_due(policy)
+        if not _prunes_more(due, store.horizon):
             self._held_bytes = self._prefix_bytes = 0
-            self._holder = ""
+            self._logged_holder = ""
             return
 
         await self._features.require(RETENTION)
-        floor = floor_of(store, due, self.unread_bytes)
+        floor = floor_of(store, due, self.unread_bytes)  # subscriptions cannot hold history before this
         allowed = await self.subscriptions.prepare(due, floor, self.unread_bytes)
-        if allowed.raised(store.horizon) != store.horizon:
-            await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
-            log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=before)
+        if _prunes_more(allowed, store.horizon):
+            await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
+            log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=bytes_before)
         self._note_held(due)
 
     def _note_held(self, due: Horizon) -> None:
@@ -132,14 +138,14 @@ class HistoryPruner:
         holder = self.subscriptions.oldest
         self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
         self._prefix_bytes = prefixes.bytes
-        if holder and holder != self._holder:
+        if holder and holder != self._logged_holder:
             log.info(
                 "keeping history beyond the retention policy for a subscription",
                 subscription=holder,
                 bytes=self.held_bytes,
                 limit=self.unread_bytes,
             )
-        self._holder = holder
+        self._logged_holder = holder
 
     def now(self) -> int:
         """Return the time against which age limits are checked.
@@ -148,31 +154,33 @@ class HistoryPruner:
         """
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
-    async def _due(self, policy: HistoryBudget) -> Horizon:
-        """Return the revisions up to which the policy allows pruning, ignoring subscriptions."""
+    async def _measure_due(self, policy: HistoryBudget) -> Horizon:
+        """Measure the history, and return how far the policy allows pruning, ignoring subscriptions."""
         store = self._replica.store
         now = self.now()
         budget = HistoryBudget()
         budget.CopyFrom(policy)
 
+        # First, what is due for some keys only: prefixes with their own age limit, and counters that fill the history.
         due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
-        counters = counter_horizon(store, budget.bytes)
-        due = due.raised(counters)
-        limit = budget.bytes
-        if counters.highest():
-            limit += budget.bytes // SPARED_PARTS
+        hot_counters = counter_horizon(store, budget.bytes)
+        due = due.raised(hot_counters)
+        size_limit = budget.bytes
+        if hot_counters.highest():  # the history of some counters is due, so the other keys get a margin
+            size_limit += budget.bytes // SPARED_PARTS
 
         await self._measure(due.raised(store.pruned))
         if self.budget != budget:  # pruning is irreversible, so give up if the policy changed meanwhile
             return Horizon()
 
+        # Then, what is due for all keys, by the limits on size and age.
         if self._size is not None and budget.bytes:
             # The measured size may be an overestimate. To avoid pruning too much, compute a second revision from the
             # store's running totals of written bytes, and use the earlier of the two.
-            by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
-            by_size = min(self._size.due_revision(limit), by_marks)
+            by_totals = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
+            by_size = min(self._size.due_revision(size_limit), by_totals)
             due = due.raised(Horizon(revisions=(by_size,)))
-            budget.ClearField("bytes")
+            budget.ClearField("bytes")  # only the age limit is left to apply
         revision = due_revision(store, budget, now)
         return due.raised(Horizon(revisions=(revision,)))
 
@@ -184,7 +192,8 @@ class HistoryPruner:
         """
         store = self._replica.store
         size = None
-        if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
+        differs_by_key = len(horizon.keys) > 1
+        if differs_by_key and store.feature_level >= schema.LEVEL_TRANSACTIONS:
             size = self._size or HistorySize(store)
             await size.measure(horizon)
         self._size = size
@@ -200,14 +209,14 @@ class HistoryPruner:
         bytes_per_day = daily_bytes(self._replica.store, self.now())
         if bytes_per_day <= 0:
             return 0
-        return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // bytes_per_day
+        return shutil.disk_usage(self._replica.config.data_dir).free * DAY_SECONDS // bytes_per_day
 
     def warn_if_filling(self) -> None:
         if self._replica.now() < self._warn_at:
             return
         self._warn_at = self._replica.now() + WARN_SECONDS
-        days = self.full_seconds() / 86_400
-        if 0 < days < FULL_DAYS:
+        days = self.full_seconds() / DAY_SECONDS
+        if 0 < days < FULL_DAYS:  # 0 means that the history will not fill the disk
             log.warning(
                 "history has no retention policy and the disk will fill up",
                 in_days=round(days, 1),
@@ -215,13 +224,17 @@ class HistoryPruner:
             )
 
 
-def _command(horizon: Horizon) -> HistoryCommand:
+def _prunes_more(horizon: Horizon, current: Horizon) -> bool:
+    return horizon.raised(current) != current
+
+
+def _prune_command(horizon: Horizon) -> HistoryCommand:
     """Return the command that prunes to `horizon`.
 
     Older members do not know the field `forget_by_key`, so that field is used only if prefixes are pruned to different
     revisions.
     """
-    if len(horizon.keys) == 1:
+    if len(horizon.keys) == 1:  # one range covers all keys
         return HistoryCommand(forget=horizon.revisions[0])
     return HistoryCommand(forget_by_key=horizon.encode())
 

@@ -46,6 +46,8 @@ class SpaceJobs:
 
     def all(self) -> list[Job]:
         meter = self.meter
+        # Between two steps, a job sleeps for `pause` seconds. If the step made no progress, the pause grows to `rest`
+        # times the step's duration, and is followed by `idle` seconds unless the event `due` is set.
         jobs = [
             Job("count the existing keys and tasks", meter.count_existing, pause=0.005, idle=0.25),
             Job("measure the ids of messages", meter.scan, pause=0.01, rest=REST, idle=10, due=meter.scan_due),
@@ -57,7 +59,9 @@ class SpaceJobs:
         ]
         schedule = compaction.policy(self._replica.config, self._replica.now())
         if schedule is not None:
-            jobs.append(Job("compact", partial(compaction.compact_if_due, self._replica, schedule), schedule.seconds))
+            jobs.append(
+                Job("compact", partial(compaction.compact_if_due, self._replica, schedule), pause=schedule.seconds)
+            )
         return jobs
 
     def applied(self) -> None:
@@ -74,30 +78,33 @@ class SpaceJobs:
         """Return the policies that this member has to enforce now."""
         quota = self._quota
         leads = self._replica.leads
-        is_almost_full = quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota.flag
+        quota_bytes = quota.flag
+        is_almost_full = quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota_bytes
         is_in_charge = leads or is_almost_full
         reclaims = quota.reclaims and is_in_charge
         return Policies(
-            store_bytes=quota.flag if reclaims else 0,
+            store_bytes=quota_bytes if reclaims else 0,  # with 0, nothing is deleted for the store's quota
             history=self._history.budget,
             topics=self._store.history.topics,
             finished_bytes=self._finished_limits() if leads else {},
         )
 
     def _finished_limits(self) -> dict[bytes, int]:
+        """Return how many bytes of finished tasks each quota of queues may keep, by the quota's prefix."""
         quotas = [quota for prefix, quota in self._store.quotas.prefixes.items() if prefix.startswith(QUEUE_KEYS)]
         if self._store.feature_level == schema.LEVEL_TASK_INDEX:
             return old_levels.level7_limits(self._replica.tasks.ledger, quotas)
         return {quota.prefix: quota.max_finished_bytes for quota in quotas if quota.max_finished_bytes}
 
     def _plan(self, queues: Sequence[QueueUsage] = ()) -> Deletions:
-        """Without `queues`, which take long to measure, the plan prunes no tasks."""
+        """Return what is to be deleted now. Without `queues`, which take long to measure, no tasks are included."""
         return plan(self.meter.usage(queues), self._policies())
 
     async def compact(self) -> None:
-        kept = self._plan().old_bytes_kept
-        if kept is not None:
-            await compaction.compact_down_to(self._replica, kept)
+        """Compact if the store is nearly full, and disarm the NOSPACE alarm once there is room again."""
+        old_bytes_kept = self._plan().old_bytes_kept
+        if old_bytes_kept is not None:
+            await compaction.compact_down_to(self._replica, old_bytes_kept)
         await self._quota.disarm_if_freed()
 
     async def reclaim(self) -> bool:
@@ -112,7 +119,7 @@ class SpaceJobs:
         if not deletions.topic_key_bytes:
             return has_pruned
 
-        deletions = self._plan()
+        deletions = self._plan()  # plan again, since pruning the tasks may have freed enough
         has_deleted = await self._topic_keys.reclaim(deletions.topic_key_bytes, deletions.topic_key_bytes_kept)
         return has_pruned or has_deleted
 

@@ -37,7 +37,7 @@ class Meter:
         self._quota = quota
         self._topics = TopicBacklogs(replica)
         self._unindexed = UnindexedBacklogs(replica)
-        self._scanned: dict[bytes, int] = {}  # by prefix: what `scan` has found
+        self._scanned_bytes: dict[bytes, int] = {}  # by prefix: what `scan` has found
         self._reported_at = -REPORT_SECONDS
         self.report_due = asyncio.Event()
         self.scan_due = asyncio.Event()
@@ -51,6 +51,7 @@ class Meter:
     # For retention
 
     def usage(self, queues: Sequence[QueueUsage]) -> Usage:
+        """Return the sizes from which retention.py plans its deletions."""
         store = self._store
         ledger = self._replica.tasks.ledger
         # At level 7, finished tasks share the limit of the backlog (old_levels.py).
@@ -69,7 +70,8 @@ class Meter:
         """Return the queues that have tasks to prune."""
         store = self._store
         if store.feature_level < schema.LEVEL_TASK_INDEX:
-            return [QueueUsage("", store.task_bytes, b"")]  # without the index, all tasks count as one queue
+            # Without the index of tasks, all of them count as one nameless queue.
+            return [QueueUsage(name="", prunable_bytes=store.task_bytes, tenant=b"")]
         queues = []
         budget = store.budget()
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
@@ -83,9 +85,10 @@ class Meter:
     # For the quotas of prefixes
 
     async def count_existing(self) -> bool:
-        """Have apply count more of the keys under a new quota, or of an upgraded cluster's tasks. Raises KvError.
+        """Propose one step of counting the data that is older than its counter. Raises KvError.
 
-        Returns False if nothing was left to count.
+        Such data is the keys under a new quota, and the tasks of an upgraded cluster. Returns False if nothing was left
+        to count.
         """
         if not self._replica.leads:
             return False
@@ -98,8 +101,8 @@ class Meter:
             return True
         return False
 
-    def _prefixes(self, under: bytes) -> frozenset[bytes]:
-        """Return the prefixes of one kind whose backlogs this member has to measure."""
+    def _measured_prefixes(self, under: bytes) -> frozenset[bytes]:
+        """Return the prefixes of the quotas that begin with `under`. Only the leader measures, so others get none."""
         if not self._replica.leads or self._store.feature_level < schema.LEVEL_TRANSACTIONS:
             return frozenset()
         return frozenset([prefix for prefix in self._store.quotas.prefixes if prefix.startswith(under)])
@@ -108,11 +111,11 @@ class Meter:
         """Measure what has to be read whole each time: the ids of messages, and the queues of subscriptions."""
         budget = self._store.budget()
         sizes = {}
-        for prefix in sorted(self._prefixes(TOPIC_KEYS)):
+        for prefix in sorted(self._measured_prefixes(TOPIC_KEYS)):
             sizes[prefix] = await id_bytes(self._store, prefix, budget)
         if self._store.feature_level >= schema.LEVEL_TASK_INDEX:
-            sizes |= await backlogs(self._replica.tasks.ledger, self._prefixes(SUBSCRIPTION_KEYS), budget)
-        self._scanned = sizes
+            sizes |= await backlogs(self._replica.tasks.ledger, self._measured_prefixes(SUBSCRIPTION_KEYS), budget)
+        self._scanned_bytes = sizes
         self.report_due.set()
 
     async def report(self) -> None:
@@ -140,18 +143,21 @@ class Meter:
         return await self._topic_backlogs() + await self._queue_backlogs()
 
     async def _topic_backlogs(self) -> list[PrefixQuota]:
-        topics = self._prefixes(TOPIC_KEYS)
-        sizes = await self._topics.measure(topics)
+        """Return the backlogs of topics and subscriptions: the result of `scan`, plus unacknowledged messages."""
+        topics = self._measured_prefixes(TOPIC_KEYS)
+        message_bytes = await self._topics.measure(topics)
         measurements = []
-        for prefix, scanned in sorted(self._scanned.items()):
+        for prefix, scanned in sorted(self._scanned_bytes.items()):
             if prefix in topics or prefix.startswith(SUBSCRIPTION_KEYS):
-                measurements.append(PrefixQuota(prefix=prefix, backlog_bytes=scanned + sizes[prefix]))
+                measurements.append(PrefixQuota(prefix=prefix, backlog_bytes=scanned + message_bytes[prefix]))
         return measurements
 
     async def _queue_backlogs(self) -> list[PrefixQuota]:
+        """Return the backlogs of queues. Apply counts them, but until all tasks are indexed they need a scan."""
         ledger = self._replica.tasks.ledger
-        queues = self._prefixes(QUEUE_KEYS)
-        unindexed = await self._unindexed.measure(frozenset() if ledger.totals.is_indexed else queues)
+        queues = self._measured_prefixes(QUEUE_KEYS)
+        to_scan = frozenset() if ledger.totals.is_indexed else queues
+        unindexed = await self._unindexed.measure(to_scan)
         measurements = []
         for prefix in sorted(queues):
             measured = PrefixQuota(prefix=prefix, backlog_bytes=unindexed.get(prefix, 0))

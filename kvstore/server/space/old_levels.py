@@ -1,4 +1,9 @@
-"""How the leader measures and prunes tasks while an upgraded cluster is still at an older feature level."""
+"""How the leader measures and prunes tasks while an upgraded cluster is still at an older feature level.
+
+Level 7 added the index of tasks, and level 8 a separate limit for finished tasks. Below the prefix `schema.TASK`, the
+rows that are read here by id have the form KIND ID, where KIND is one byte, such as TASKS for a definition or ENDS for
+an outcome.
+"""
 
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, final
@@ -41,11 +46,12 @@ def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, 
 async def delete_oldest_tasks(replica: Replica, needed: int) -> int:
     """Below level 7, delete completed tasks whole by firing their timers. Returns the bytes freed. Raises KvError."""
     store = replica.store
+    # By default, a timer deletes a task KEEP_MS after it has finished. So this bound spares the youngest tasks.
     end = timers_until(replica.log_time() + (KEEP_MS - TASK_AGE_MS_MIN) * MILLISECOND)
     freed = 0
     async for rows in walk(store.scan, schema.TASK + TIMERS, schema.TASK + end, store.budget(), TIMERS_MAX):
         tasks = TaskRows(store)
-        timers = [row[1:] for row, value in rows if may_expire_early(tasks, value)]
+        timers = [row.removeprefix(schema.TASK) for row, value in rows if may_expire_early(tasks, value)]
         if timers:
             size_before = store.task_bytes
             await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
@@ -66,15 +72,17 @@ class UnindexedBacklogs:
 
     async def measure(self, prefixes: frozenset[bytes]) -> dict[bytes, int]:
         """Return the backlog of each prefix. Only the changed tasks are read, unless the prefixes are new."""
-        applied = self._replica.tasks.lifecycle.rows
-        changed = applied.committed_rows
-        applied.committed_rows = set() if prefixes else None
+        # While `committed_rows` is a set, apply adds each row that it changes. None switches that recording off.
+        task_rows = self._replica.tasks.lifecycle.rows
+        changed_rows = task_rows.committed_rows
+        task_rows.committed_rows = set() if prefixes else None
         budget = self._replica.store.budget()
 
-        if changed is not None and prefixes == self._sizes.keys():
-            for row in changed:
-                if row[:1] in (TASKS, ENDS, UNSUCCESSFUL, HEADS):
-                    self._recount(row[1:].decode())
+        if changed_rows is not None and prefixes == self._sizes.keys():
+            for row in changed_rows:
+                kind = row[:1]
+                if kind in (TASKS, ENDS, UNSUCCESSFUL, HEADS):
+                    self._recount(row.removeprefix(kind).decode())
                 await budget.pause_if_spent()
             return self._sizes
 
@@ -116,9 +124,9 @@ class UnindexedBacklogs:
 
 def _backlog_bytes(rows: TaskRows, id_: str) -> int:
     """Return the size of a task that is unfinished or dead-lettered, and 0 for any other."""
-    end = read_end(rows, id_)
-    if end is not None and end.state != FAILED:
+    outcome = read_end(rows, id_)
+    if outcome is not None and outcome.state != FAILED:
         return 0
     size = len(rows.peek_large(TASKS + id_.encode())) + TASK_BYTES
-    head = read_head(rows, id_)
-    return size if head is None else size + head.record_bytes + head.signal_bytes
+    journal = read_head(rows, id_)  # only a workflow run has one
+    return size if journal is None else size + journal.record_bytes + journal.signal_bytes

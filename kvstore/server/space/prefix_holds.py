@@ -3,6 +3,9 @@
 A subscription normally holds the history of all keys, so everybody's writes use up the limit for unread history. If it
 reads within a prefix that has a quota, it then falls back to holding only that prefix. These prefixes share the same
 limit, counting only their own changes, and the largest is given up first.
+
+A *horizon* gives each key range the revision at which its history begins. `due` is the horizon that the retention
+policy asks for, and `floor` is the one up to which even unread history is pruned.
 """
 
 from collections import defaultdict
@@ -25,8 +28,8 @@ class Hold(NamedTuple):
 
     revision: int
     low: bytes
-    high: bytes | None
-    name: str
+    high: bytes | None  # None if the range has no end
+    name: str  # of the subscription
 
     @property
     def span(self) -> tuple[int, bytes, bytes | None]:
@@ -36,32 +39,35 @@ class Hold(NamedTuple):
 
 @final
 @dataclass(slots=True)
-class _Counted:
+class _PrefixChanges:
     """The changes under a prefix in the revisions [first, end)."""
 
     first: int
     end: int
-    changes: Series = field(default_factory=Series)
+    changes: Series = field(default_factory=Series)  # their running total of bytes
 
 
 @final
 class PrefixHolds:
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        self._counted: dict[bytes, _Counted] = {}
+        self._counted: dict[bytes, _PrefixChanges] = {}  # by prefix
         self.kept: dict[bytes, list[Hold]] = {}  # by prefix: the holds that the last `choose` has granted
         self.bytes = 0  # the size of the history that they keep
 
     async def choose(self, holds: Sequence[Hold], due: Horizon, floor: Horizon, limit: int) -> None:
-        """Set `kept` to those holds that `floor` would override, as far as their prefixes fit into `limit` bytes."""
+        """Choose the holds that survive although they begin before `floor`, and store them in `kept`.
+
+        The holds of a prefix are kept together, the smallest prefix first, until they take `limit` bytes.
+        """
         candidates: dict[bytes, list[Hold]] = {}
         if limit and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
             candidates = await self._overridden(holds, floor)
 
-        firsts = {}
+        first_revisions = {}
         for prefix, prefix_holds in candidates.items():
-            firsts[prefix] = min([hold.revision for hold in prefix_holds])
-        await self._count(firsts, due)
+            first_revisions[prefix] = min([hold.revision for hold in prefix_holds])
+        await self._count(first_revisions, due)
 
         self.kept = {}
         self.bytes = 0
@@ -75,11 +81,15 @@ class PrefixHolds:
         return [hold for holds in self.kept.values() for hold in holds]
 
     def lowered(self, horizon: Horizon, due: Horizon) -> Horizon:
-        """Return `horizon` with the kept holds. Each is confined to its prefix, and to its own steps of `due`."""
-        keys = sorted({*horizon.keys, *due.keys, *self.kept, *map(schema.after, self.kept)})
-        revisions = [horizon.at(key) for key in keys]
+        """Return `horizon`, lowered so that it prunes nothing that the kept holds need.
+
+        A hold lowers every key range that it overlaps. So the ranges are first split at the edges of the kept prefixes
+        and of the ranges of `due`, which keeps a hold from affecting other keys.
+        """
+        edges = sorted({*horizon.keys, *due.keys, *self.kept, *map(schema.after, self.kept)})
+        revisions = [horizon.at(key) for key in edges]
         spans = [hold.span for hold in self.kept_holds()]
-        return Horizon(tuple(keys), tuple(revisions)).held(spans)
+        return Horizon(tuple(edges), tuple(revisions)).held(spans)
 
     async def _overridden(self, holds: Sequence[Hold], floor: Horizon) -> dict[bytes, list[Hold]]:
         """Return the holds that begin before `floor` and lie within the prefix of a quota, by that prefix."""
@@ -95,31 +105,31 @@ class PrefixHolds:
 
     def _prefix_of(self, hold: Hold) -> bytes:
         """Return the longest prefix with a quota that covers all keys of the hold, or b""."""
-        if not hold.high:
+        if not hold.high:  # no prefix covers a range without an end
             return b""
         quotas = self._store.quotas
         for length in reversed(quotas.lengths):
             prefix = hold.low[:length]
-            has_upper_bound = bool(prefix.strip(b"\xff"))
+            has_upper_bound = bool(prefix.strip(b"\xff"))  # no key follows the keys of a prefix of 0xff bytes
             if prefix in quotas.prefixes and has_upper_bound and hold.high <= schema.after(prefix):
                 return prefix
         return b""
 
-    async def _count(self, firsts: dict[bytes, int], due: Horizon) -> None:
+    async def _count(self, first_revisions: dict[bytes, int], due: Horizon) -> None:
         """Count each prefix's changes from its first held revision up to `due`. Only new revisions are read."""
         previous = self._counted
         self._counted = {}
-        # Prefixes that lack the same revisions share one scan.
+        # Prefixes that lack the same revisions share one scan: (begin, end) -> prefix -> its changes.
         scans: dict[tuple[int, int], dict[bytes, Series]] = defaultdict(dict)
-        for prefix, first in firsts.items():
+        for prefix, first in first_revisions.items():
             counted = previous.get(prefix)
             if counted is None or counted.first > first:
-                counted = _Counted(first, first)
+                counted = _PrefixChanges(first=first, end=first)  # start anew, with nothing counted
             begin = max(first, counted.end)
             end = max(counted.end, due.highest(prefix, schema.after(prefix)))
             counted.changes.drop_before(schema.event_from(first))
             scans[begin, end][prefix] = counted.changes
-            self._counted[prefix] = _Counted(first, end, counted.changes)
+            self._counted[prefix] = _PrefixChanges(first, end, counted.changes)
 
         budget = self._store.background_budget()
         for (begin, end), series in scans.items():

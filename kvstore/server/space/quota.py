@@ -40,21 +40,24 @@ class Quota:
     def __init__(self, replica: Replica, alarms: Alarms) -> None:
         self._replica = replica
         self._alarms = alarms
-        self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # the quota in bytes; negative: no quota
+        # The quota in bytes, from the flag --quota-backend-bytes. A negative value means no quota.
+        self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES
         self._receipt_bytes_max = max(self.flag // SLACK_PARTS, 0)
+        # Whether this member frees space by itself.
         self.reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
 
-        self.used_bytes = self._counted_bytes()
+        self.used_bytes = self._counted_bytes()  # the part of `stored_bytes` that counts against the quota
         self._request_bytes_max = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
 
-        self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
+        self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
         # True while this member's NOSPACE alarm is due to a full store. Only then does the member disarm it.
         self.was_full = False
-        self._note_alarm(self.is_high)
+        self._update_was_full(self.is_high)
 
     @property
     def stored_bytes(self) -> int:
+        """The whole size: current keys, old revisions that are not compacted, tasks and receipts."""
         return self._replica.store.live.total + self._replica.store.task_bytes + self.receipt_bytes
 
     @property
@@ -68,7 +71,7 @@ class Quota:
         return self.reclaims and self.stored_bytes >= HIGH_SHARE * self.flag
 
     def _counted_bytes(self) -> int:
-        """Return the size by which requests are refused."""
+        """Return the size that counts against the quota. If this member reclaims, that is current keys and tasks."""
         if not self.reclaims:
             return self.stored_bytes
         store = self._replica.store
@@ -83,8 +86,9 @@ class Quota:
             return False  # the store has no quota
         return self.used_bytes + self._request_bytes_max >= self.flag
 
-    def _note_alarm(self, is_full: bool) -> None:
-        if self._alarm not in self._alarms.active:
+    def _update_was_full(self, is_full: bool) -> None:
+        """Set `was_full` if the alarm is active while the store is full. It stays set until the alarm is disarmed."""
+        if self._own_alarm not in self._alarms.active:
             self.was_full = False
         elif is_full:
             self.was_full = True
@@ -108,15 +112,15 @@ class Quota:
         self.tight = self._is_tight()
         if not self.tight:
             if self.was_full:
-                self._note_alarm(is_full=False)
+                self._update_was_full(is_full=False)
             return
 
-        self._note_alarm(self.is_high)  # the log's replay after a restart may have activated the alarm
+        self._update_was_full(self.is_high)  # the log's replay after a restart may have activated the alarm
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
         has_grown = self.used_bytes > before
         if has_grown and self.used_bytes >= self.flag:
-            self._raise_alarm(lambda: None)
+            self._raise_alarm(done=lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
         """Return the calls that fit into the quota. For the others, raise the alarm and then refuse them.
@@ -125,7 +129,7 @@ class Quota:
         successful write. If it is not, the applier refuses it.
         """
         fitting = []
-        is_raised = self._alarm in self._alarms.active
+        is_raised = self._own_alarm in self._alarms.active
         for call, request in calls:
             size = cost(request)
             is_refused = size > 0 and self.used_bytes + size >= self.flag
@@ -141,7 +145,7 @@ class Quota:
         is_full = self.is_high  # read it now: space may be reclaimed before the alarm becomes active
 
         def raised() -> None:
-            self._note_alarm(is_full)
+            self._update_was_full(is_full)
             done()
 
         self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)

@@ -1,11 +1,11 @@
-"""Keeps queues and topics out of the last of the store, so that keys, locks and acknowledgements still work.
+"""Keeps queues and topics from filling the store, so that keys, locks and acknowledgements still work.
 
 A request that adds to a queue or a topic is refused if it would fill the store beyond a share of its quota. Work that
 is under way may go further than new work, which gives it room to finish. A *large* tenant (tenants.py) is stopped
 before all others, so that it cannot stop them.
 
 The store's quota is a setting, so each member checks its own clients' requests before it proposes them. It counts those
-that are still in flight, since otherwise a burst would pass whole.
+that are still in flight, since otherwise a burst would be admitted before any of it is stored.
 """
 
 from collections import Counter
@@ -82,10 +82,11 @@ class Reserve:
 
     def has_room(self, queue: str, size: int, planned: int) -> bool:
         """Whether the queue may get a new task of this size, after `planned` bytes that are not in flight yet."""
-        return self._refusal(Demand(Counter({queue: size}), other_bytes=planned, is_new_work=True)) is None
+        return self._space_error(Demand(Counter({queue: size}), other_bytes=planned, is_new_work=True)) is None
 
     def _admit(self, proposal: Proposal) -> bool:
         """Count the proposal as in flight and return True, or fail it and return False."""
+        # Searching the encoded request for the prefix of topics spares ordinary writes the decoding.
         if proposal.op not in (Op.TASK, Op.KEYS) and TOPIC_KEYS not in proposal.raw:
             return True
         try:
@@ -94,26 +95,26 @@ class Reserve:
             return True  # apply reports a malformed request
 
         demand = demand_of(request, self._replica.store, self._replica.tasks.lifecycle)
-        # A nearly full store still runs backups.
+        # The queues of built-in jobs are exempt, so that a nearly full store still runs backups.
         is_producer = bool(demand.messages) or not all(map(is_job_queue, demand.queues))
         # A message replaces the one with its key, so it counts only as far as it exceeds the one in flight.
         for key, size in demand.messages.items():
             demand.messages[key] = max(size - self._in_flight.messages[key], 0)
 
-        refusal = self._refusal(demand) if is_producer else None
+        refusal = self._space_error(demand) if is_producer else None
         if refusal is None or self._is_repeat(proposal):
-            self._count(demand, 1)
-            proposal.done = partial(self._end, demand, proposal.done)
+            self._count_in_flight(demand, sign=1)
+            proposal.done = partial(self._release, demand, proposal.done)
             return True
 
         self._note_refusal()
-        if demand.is_report:
+        if demand.is_report:  # a worker reports the outcome of a task
             proposal.done(WAIT)
         else:
-            proposal.done(self._denial(request) or refusal)
+            proposal.done(self._permission_error(request) or refusal)
         return False
 
-    def _denial(self, request: Request) -> KvError | None:
+    def _permission_error(self, request: Request) -> KvError | None:
         """Check a submission's permissions, since the refusal would reveal the ids and sizes of others' queues."""
         store = self._replica.store
         if not (store.auth.enabled and request.task.HasField("submit")):
@@ -122,10 +123,12 @@ class Reserve:
         return refuse_isolated(store.auth, request.task, identity, TaskRows(store), self._replica.tasks.ledger)
 
     def _is_repeat(self, proposal: Proposal) -> bool:
+        """Whether a request with this idempotency key has been applied before, so that this one adds nothing."""
         tag = proposal.idempotency_tag
         return bool(tag) and self._replica.receipts.has_receipt(tag, proposal.user)
 
-    def _refusal(self, demand: Demand) -> KvError | None:
+    def _space_error(self, demand: Demand) -> KvError | None:
+        """Return the error with which the demand is refused, or None if there is room for it."""
         if self._fits(demand.size, LARGE_TENANTS.of(demand)):
             return None
         for queue, size in demand.queues.items():
@@ -134,18 +137,20 @@ class Reserve:
         return None if self._fits(demand.size, ALL_TENANTS.of(demand)) else NO_SPACE
 
     def _fits(self, size: int, share: float) -> bool:
-        if self._quota.flag <= 0:
+        quota_bytes = self._quota.flag
+        if quota_bytes <= 0:
             return True  # the store has no quota
-        return self._quota.used_bytes + self._in_flight_bytes + size <= share * self._quota.flag
+        return self._quota.used_bytes + self._in_flight_bytes + size <= share * quota_bytes
 
-    def _count(self, demand: Demand, sign: int) -> None:
+    def _count_in_flight(self, demand: Demand, sign: int) -> None:
         """Add a demand to what is in flight if `sign` is 1, or subtract it if `sign` is -1."""
         self._in_flight_bytes += sign * demand.size
         _add(self._in_flight.queues, demand.queues, sign)
         _add(self._in_flight.messages, demand.messages, sign)
 
-    def _end(self, demand: Demand, done: Callable[[Result], None], result: Result) -> None:
-        self._count(demand, -1)
+    def _release(self, demand: Demand, done: Callable[[Result], None], result: Result) -> None:
+        """Stop counting a completed request as in flight, and pass its result on."""
+        self._count_in_flight(demand, sign=-1)
         done(result)
 
     def _note_refusal(self) -> None:

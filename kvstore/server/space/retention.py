@@ -23,9 +23,11 @@ from kvstore.pb.quota_pb2 import TopicLimits
 HIGH_SHARE: Final = 0.8  # from here on, the store is nearly full
 TASK_TARGET_SHARE: Final = 0.7  # tasks are pruned until the store is down to this
 TOPIC_TARGET_SHARE: Final = 0.6  # the same for topic keys; it is lower, because each round reads all of them
-# Above this, the tasks of a large tenant give up their slack, which would keep its further results out (reserve.py).
+# Above this, a large tenant's finished tasks are pruned even within the slack (see below). Otherwise they could hold
+# the store at a size at which reserve.py refuses that tenant's new results.
 CROWDED_SHARE: Final = 0.88
-# Old revisions, finished tasks and topic keys may each keep 1/SLACK_PARTS of the quota, which is not worth reclaiming.
+# The *slack* is 1/SLACK_PARTS of the quota. Old revisions, finished tasks and topic keys may each keep that much, since
+# it is not worth reclaiming.
 SLACK_PARTS: Final = 16
 RECENT_SHARE: Final = 0.25  # the share of the free space in which a compaction keeps recent revisions for watchers
 TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are not pruned, so that their results can be fetched
@@ -96,6 +98,7 @@ def plan(usage: Usage, policies: Policies) -> Deletions:
 
 
 def _recent_bytes(usage: Usage, quota: int) -> int:
+    """Return how many bytes of recent revisions a compaction leaves for watchers."""
     return int(RECENT_SHARE * max(quota - usage.live_bytes, 0))
 
 
@@ -104,6 +107,7 @@ def _is_compaction_enough(usage: Usage, quota: int) -> bool:
 
 
 def _old_bytes_kept(usage: Usage, quota: int) -> int | None:
+    """Return how many bytes of old revisions a compaction should keep, or None if none is worthwhile."""
     if not usage.has_alarm and usage.old_bytes <= quota // SLACK_PARTS:
         return None
     can_disarm = usage.has_alarm and usage.live_bytes < HIGH_SHARE * quota
@@ -113,6 +117,7 @@ def _old_bytes_kept(usage: Usage, quota: int) -> int | None:
 
 
 def _topic_keys_for_store(usage: Usage, quota: int) -> int:
+    """Return how many bytes of topic keys must go to make room in the store."""
     if _is_compaction_enough(usage, quota):
         return 0
     return usage.live_bytes - int(TOPIC_TARGET_SHARE * quota)
@@ -127,7 +132,7 @@ def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
     if stored_bytes < HIGH_SHARE * quota:
         return {}
 
-    tenants: dict[bytes, dict[str, int]] = {}
+    tenants: dict[bytes, dict[str, int]] = {}  # tenant -> queue -> prunable bytes
     for queue in usage.queues:
         tenants.setdefault(queue.tenant, {})[queue.name] = queue.prunable_bytes
     sizes = {tenant: sum(queues.values()) for tenant, queues in tenants.items()}
@@ -143,7 +148,8 @@ def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
 
 
 def _tasks_beyond_limits(usage: Usage, policies: Policies) -> dict[str, int]:
-    covered: dict[bytes, dict[str, int]] = {}
+    """Return the bytes to prune in each queue, so that every quota keeps to its `max_finished_bytes`."""
+    covered: dict[bytes, dict[str, int]] = {}  # a quota's prefix -> queue -> prunable bytes
     for queue in usage.queues:
         for prefix in queue.prefixes:
             covered.setdefault(prefix, {})[queue.name] = queue.prunable_bytes
@@ -160,13 +166,16 @@ def _tasks_beyond_limits(usage: Usage, policies: Policies) -> dict[str, int]:
 
 
 def shares(sizes: dict[Key, int], needed: int) -> dict[Key, int]:
-    """Return how much each size gives up, if the largest are cut down to a common level until `needed` is free."""
-    largest = sorted(sizes.values(), reverse=True)
+    """Return how much each size gives up, if the largest are cut down to a common level until `needed` is free.
+
+    For example, to free 6 from {a: 10, b: 6, c: 1}, the level is 5 and the result is {a: 5, b: 1}.
+    """
+    descending = sorted(sizes.values(), reverse=True)
     total = 0
     level = 0
-    for count, (size, following) in enumerate(pairwise([*largest, 0]), 1):
+    for count, (size, next_size) in enumerate(pairwise([*descending, 0]), start=1):
         total += size
-        level = max((total - needed) // count, 0)
-        if level >= following:
+        level = max((total - needed) // count, 0)  # the level if only the `count` largest are cut
+        if level >= next_size:
             break
     return {key: size - level for key, size in sizes.items() if size > level}

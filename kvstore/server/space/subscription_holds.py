@@ -6,6 +6,17 @@ The *horizon* is the revision at which the history begins. A *check* (state/topi
 subscription loses anything by a pruning, and enters the log before that pruning does. So a subscription whose offset is
 behind the horizon normally has a check. It has none if an older version pruned, or if the subscription was moved back.
 It is then checked when it is next read, from the traces that pruning leaves (unread.py).
+
+A horizon may differ by key range. `a.raised(b)` has the later of the two revisions for each key, `a.held(holds)` is
+lowered to spare the holds, and `a.highest(low, high)` is the latest revision among the keys [low, high). The horizons
+here:
+
+    store.horizon   where the history begins now
+    due             how far the retention policy wants to prune
+    floor           how far the history is pruned even if it is unread
+
+A `source` is the stored definition of a subscription. Its `id` changes when the subscription is moved to another
+offset.
 """
 
 import asyncio
@@ -51,7 +62,7 @@ log = structlog.get_logger(__name__)
 LOOKAHEAD: Final = 100_000
 ITEMS_MAX: Final = 1000  # maximum number of checks and pruned messages per request
 
-_NOTHING: Final = Horizon()
+_NO_PRUNING: Final = Horizon()
 
 CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed while it was being checked")
 
@@ -62,7 +73,7 @@ class _Progress:
     """How far one subscription has read."""
 
     source: Subscription  # a copy of the ledger's subscription
-    search: Search
+    search: Search  # for the first change after the offset that the subscription would receive
     resume: int  # the revision at which reading would continue
     retained: int = 0  # the first revision that the retention policy keeps, ignoring topics' limits
     unread: int = 0  # the first revision after the offset that may have a wanted change
@@ -71,6 +82,7 @@ class _Progress:
 
     @property
     def bounds(self) -> tuple[bytes, bytes | None]:
+        """The keys [low, high) that the subscription reads. If `high` is None, the range has no end."""
         return self.search.low, self.search.high
 
     def resumes_before(self, horizon: Horizon) -> bool:
@@ -107,31 +119,34 @@ class SubscriptionRetention:
 
         `due` is how far the policy wants to prune. Unread changes can lower that, but not below `floor`, except for
         `prefix_bytes` of history under prefixes with a quota. If KvError is raised, nothing may be pruned.
+        This also updates `oldest` and `prefixes`.
         """
         store = self._replica.store
         unregistered_offsets = await unregistered(store, self._ledger)
-        ids = {queue: source.id for queue, source in self._ledger.sources.items()}
-        examined = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
+        examined_ids = {queue: source.id for queue, source in self._ledger.sources.items()}
+        examined = await self._examine(examined_ids, due.raised(store.horizon), LOOKAHEAD, floor)
         holds = [Hold(progress.needed, *progress.bounds, progress.source.name) for progress in examined]
         await self.prefixes.choose(holds, due, floor, prefix_bytes)
 
-        # An unregistered subscription has no known key range, so keep the history of all keys from its offset on.
+        # Older clients store only an offset, without registering a definition. Such a subscription has no known key
+        # range, so keep the history of all keys from its offset on.
         for offset in unregistered_offsets:
             revision = next_revision(offset.place)
             if revision >= store.first_revision:  # otherwise the offset is already pruned
-                holds.append(Hold(revision, b"", None, offset.name))
-        holds += self._unexamined_holds(ids)
+                holds.append(Hold(revision, low=b"", high=None, name=offset.name))
+        holds += self._unexamined_holds(examined_ids)
         holds.sort(key=lambda hold: hold.revision)
 
         kept_by_prefix = set(self.prefixes.kept_holds())
-        spans = [hold.span for hold in holds if hold not in kept_by_prefix]
-        allowed = self.prefixes.lowered(due.held(spans).raised(floor), due)
-        blocking = (hold.name for hold in holds if hold.revision < due.highest(hold.low, hold.high))
-        self.oldest = next(blocking, "")
+        ordinary_holds = [hold.span for hold in holds if hold not in kept_by_prefix]
+        down_to_floor = due.held(ordinary_holds).raised(floor)
+        allowed = self.prefixes.lowered(down_to_floor, due)  # only the holds of prefixes may go below the floor
+        blocking_names = (hold.name for hold in holds if hold.revision < due.highest(hold.low, hold.high))
+        self.oldest = next(blocking_names, "")
 
         horizon = allowed.raised(store.horizon)
         if self._can_record:
-            await self._record(examined, due.raised(horizon), horizon)
+            await self._record_checks(examined, due.raised(horizon), horizon)
         return allowed
 
     def _unexamined_holds(self, examined_ids: dict[str, int]) -> list[Hold]:
@@ -150,9 +165,10 @@ class SubscriptionRetention:
         """
         sources = self._ledger.sources
         horizon = starts.raised(self._replica.store.horizon)
+        # `starts` gives revision 0 to every subscription that is not confined to one of its topics.
         queues = [queue for queue, source in sources.items() if _first_revision(starts, source)]
-        examined = await self._examine(queues, horizon, 1)
-        await self._record(examined, horizon, horizon)
+        examined = await self._examine(queues, horizon, lookahead=1)
+        await self._record_checks(examined, due=horizon, horizon=horizon)
 
     async def prunable_topics(self) -> dict[bytes, int]:
         """Return, for each topic, the revision up to which its dropped messages can be pruned.
@@ -165,7 +181,7 @@ class SubscriptionRetention:
         starts = self._unpruned(store.horizon.topics, store.compact_revision)
         if not starts:
             return {}
-        resumes = [next_revision(offset.place) for offset in await unregistered(store, self._ledger)]
+        unregistered_revisions = [next_revision(offset.place) for offset in await unregistered(store, self._ledger)]
 
         # The loop also examines the subscriptions that are created or moved while it runs.
         seen: set[tuple[str, int]] = set()
@@ -175,10 +191,10 @@ class SubscriptionRetention:
                 break
             for source in unseen:
                 seen.add((source.name, source.id))
-                await self._lower_starts(starts, source)
+                await self._lower_topic_starts(starts, source)
                 await budget.pause_if_spent()
 
-        needed = [revision for revision in resumes if revision >= store.first_revision]
+        needed = [revision for revision in unregistered_revisions if revision >= store.first_revision]
         return self._unpruned(starts, min([store.compact_revision, *needed]))
 
     def _unpruned(self, starts: dict[bytes, int], end: int) -> dict[bytes, int]:
@@ -187,21 +203,22 @@ class SubscriptionRetention:
         limited = {topic: min(start, end) for topic, start in starts.items()}
         return {topic: start for topic, start in limited.items() if start > pruned.at(topic)}
 
-    async def _lower_starts(self, starts: dict[bytes, int], source: Subscription) -> None:
+    async def _lower_topic_starts(self, starts: dict[bytes, int], source: Subscription) -> None:
         """Lower the start of each topic that the subscription reads to the first revision that it needs."""
         topics = [topic for topic in starts if may_read(source, topic)]
         if not topics:
             return
-        for progress in await self._examine([SUBSCRIPTION_QUEUE + source.name], _NOTHING, 0):
+        for progress in await self._examine([SUBSCRIPTION_QUEUE + source.name], due=_NO_PRUNING, lookahead=0):
             for topic in topics:
                 starts[topic] = min(starts[topic], progress.needed)
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""
         store = self._replica.store
-        first = _first_revision(store.horizon, source)
+        first_kept = _first_revision(store.horizon, source)
         resumed = [resume_revision(source, offset_of(store, source)), *_deferred_revisions(source)]
-        return any(0 < revision < first for revision in resumed)
+        # Revision 0 stands for the start of the history, wherever that is, so it is never behind.
+        return any(0 < revision < first_kept for revision in resumed)
 
     async def catch_up(self, queue: str) -> None:
         """Advance a subscription past pruned revisions, and record any gap. Raises KvError.
@@ -210,13 +227,13 @@ class SubscriptionRetention:
         """
         self._behind.add(queue)
         async with self._catching_up:
-            if queue in self._behind:
+            if queue in self._behind:  # otherwise another call has handled this queue while this call waited
                 queues = self._behind
                 self._behind = set()
                 horizon = self._replica.store.horizon
-                examined = await self._examine(queues, horizon, 1)
+                examined = await self._examine(queues, horizon, lookahead=1)
                 if self._can_record:
-                    await self._record(examined, horizon, horizon)
+                    await self._record_checks(examined, due=horizon, horizon=horizon)
                 else:
                     await self._move_groups(examined, horizon)
         source = self._ledger.sources.get(queue)
@@ -236,74 +253,77 @@ class SubscriptionRetention:
         """
         for progress in examined:
             source = progress.source
-            first = horizon.highest(*progress.bounds)
-            if progress.resume < first:
-                place = Place(revision=first - 1, sub=END_OF_REVISION)
+            first_kept = horizon.highest(*progress.bounds)
+            if progress.resume < first_kept:
+                place = Place(revision=first_kept - 1, sub=END_OF_REVISION)
                 feed = TasksFeed(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, after=source.place, place=place)
-                if progress.unread < first:
-                    feed.missed_revision = first
-                    _log_gap(progress, first)
+                if progress.unread < first_kept:
+                    feed.missed_revision = first_kept
+                    _log_gap(progress, first_kept)
                 await self._replica.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
 
     async def _examine(
-        self, queues: Collection[str], due: Horizon, lookahead: int, floor: Horizon = _NOTHING
+        self, queues: Collection[str], due: Horizon, lookahead: int, floor: Horizon = _NO_PRUNING
     ) -> list[_Progress]:
         """Return how far each of these subscriptions has read, and which revisions it still needs.
 
+        lookahead: how many revisions from `due` on are also searched for an unread change.
         floor: how far the history is about to be pruned even if it is unread.
         """
         store = self._replica.store
-        forced = floor.raised(store.horizon)
-        latest = max([due.highest(), *due.topics.values()])
+        pruned_anyway = floor.raised(store.horizon)
+        latest_due = max([due.highest(), *due.topics.values()])
         budget = store.background_budget()
-        end = min(latest + lookahead, store.current_revision + 1)
+        search_end = min(latest_due + lookahead, store.current_revision + 1)
 
         examined: list[_Progress] = []
         for queue in sorted(queues):
             if queue in self._ledger.sources:
-                examined.append(self._begin(self._ledger.sources[queue]))
+                examined.append(self._initial_progress(self._ledger.sources[queue]))
             await budget.pause_if_spent()
 
         searches = [progress.search for progress in examined if progress.resumes_before(due)]
-        await search_all(store, searches, end)
+        await search_all(store, searches, search_end)
 
         for progress in examined:
-            first = store.horizon.highest(*progress.bounds)
-            progress.unread = self._first_unread(progress, due, end)
-            progress.retained = Horizon(forced.keys, forced.revisions).highest(*progress.bounds)
-            await self._examine_queue(progress, first, budget)
+            first_kept = store.horizon.highest(*progress.bounds)
+            progress.unread = self._first_unread(progress, due, search_end)
+            without_topic_limits = Horizon(pruned_anyway.keys, pruned_anyway.revisions)
+            progress.retained = without_topic_limits.highest(*progress.bounds)
+            await self._examine_queue(progress, first_kept, budget)
             await budget.pause_if_spent()
         return examined
 
-    def _begin(self, known: Subscription) -> _Progress:
+    def _initial_progress(self, stored_source: Subscription) -> _Progress:
         store = self._replica.store
         source = Subscription()
-        source.CopyFrom(known)
+        source.CopyFrom(stored_source)
         offset = offset_of(store, source)
+        # A subscription without a revision to resume at reads from the start of the history.
         resume = resume_revision(source, offset) or _first_revision(store.horizon, source)
         return _Progress(source, Search.of(source, offset, resume), resume)
 
-    def _first_unread(self, progress: _Progress, due: Horizon, end: int) -> int:
-        """Return the first revision that may have an unread change, after a search that went up to `end`."""
+    def _first_unread(self, progress: _Progress, due: Horizon, search_end: int) -> int:
+        """Return the first revision that may have an unread change, after a search that went up to `search_end`."""
         store = self._replica.store
         if not progress.resumes_before(due):
             return progress.resume  # there was no search
-        unread = end
+        unread = search_end
         if progress.search.match:
             unread, _ = schema.split_event(progress.search.match)
         if not progress.resumes_before(store.horizon):
             return unread
 
         # Changes before the one that was found may have been pruned.
-        first = store.horizon.highest(*progress.bounds)
-        if unread < first:
+        first_kept = store.horizon.highest(*progress.bounds)
+        if unread < first_kept:
             return progress.resume
-        is_at_horizon = progress.search.match and unread == first
+        is_at_horizon = progress.search.match and unread == first_kept
         if is_at_horizon and may_hide_unread(store, progress.search):
             return progress.resume
         return unread
 
-    async def _examine_queue(self, progress: _Progress, first: int, budget: Budget) -> None:
+    async def _examine_queue(self, progress: _Progress, first_kept: int, budget: Budget) -> None:
         """Set `progress.pending` and `progress.needed`.
 
         Messages move from the log to the queue and then to the dead letters. The three are read in that order, so that
@@ -323,7 +343,7 @@ class SubscriptionRetention:
             for revision, _ in messages:
                 progress.needed = min(progress.needed, revision)
         if queue.row.dead:
-            progress.needed = await oldest_dead_letter(store, name, first, progress.needed, budget)
+            progress.needed = await oldest_dead_letter(store, name, first_kept, progress.needed, budget)
 
     async def _messages(self, name: str, budget: Budget) -> list[tuple[int, Delivery]]:
         """Return the revision and the delivery of each message in the queue that is still to be delivered."""
@@ -336,32 +356,34 @@ class SubscriptionRetention:
                 messages.append((revision, delivery))
         return messages
 
-    async def _record(self, examined: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
+    async def _record_checks(self, examined: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
         """Record in the log which changes each subscription loses, if any, by pruning to `horizon`. Raises KvError."""
         checks: list[SubscriptionCheck] = []
         for progress in examined:
-            first = horizon.highest(*progress.bounds)
-            if progress.pending < first:
-                await self._record_gap(progress, first)
+            first_kept = horizon.highest(*progress.bounds)
+            if progress.pending < first_kept:
+                await self._record_gap(progress, first_kept)
             elif progress.resume < progress.unread and progress.resumes_before(due):
-                checks.append(_check(progress, progress.unread))
+                # Nothing is lost: the revisions from `resume` up to `unread` have no change for this subscription.
+                checks.append(_check_up_to(progress, progress.unread))
             if len(checks) == ITEMS_MAX:
                 await self._propose(checks)
                 checks = []
         if checks:
             await self._propose(checks)
 
-    async def _record_gap(self, progress: _Progress, first: int) -> None:
+    async def _record_gap(self, progress: _Progress, first_kept: int) -> None:
+        """Record that a subscription loses its changes before `first_kept`, and remove them from its queue."""
         name = progress.source.name
-        check = _check(progress, max(progress.unread, first))
-        check.gap.CopyFrom(Gap(first_revision=progress.pending, last_revision=first - 1))
+        check = _check_up_to(progress, max(progress.unread, first_kept))
+        check.gap.CopyFrom(Gap(first_revision=progress.pending, last_revision=first_kept - 1))
         messages = progress.droppable(await self._messages(name, self._replica.store.budget()))
-        pruned, *later = _steps([delivery for revision, delivery in messages if revision < first])
-        check.pruned.extend(pruned)
+        first_ids, *later_batches = _steps([delivery for revision, delivery in messages if revision < first_kept])
+        check.pruned.extend(first_ids)
         await self._propose([check])
-        _log_gap(progress, first)
-        for more in later:
-            await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=more)])
+        _log_gap(progress, first_kept)
+        for ids in later_batches:  # `gaps` counts the subscription's gaps, and the check above has added one
+            await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=ids)])
 
     async def _propose(self, checks: list[SubscriptionCheck]) -> None:
         command = TaskCommand(checked=TasksChecked(checks=checks))
@@ -375,17 +397,18 @@ def _steps(pruned: list[Delivery]) -> list[list[str]]:
     messages are at first only marked as cancelled, and are deleted together with the oldest. They therefore count
     towards the size of that request too.
     """
-    behind = Counter([delivery.order for delivery in pruned if delivery.is_behind])
-    steps: list[list[str]] = [[]]
-    work = 0
+    # `order` identifies a message's key, and `is_behind` means that the message waits for an older one of that key.
+    newer_by_key = Counter([delivery.order for delivery in pruned if delivery.is_behind])
+    batches: list[list[str]] = [[]]
+    batch_cost = 0
     for delivery in sorted(pruned, key=_removal_order):
-        cost = 1 if delivery.is_behind else 1 + behind[delivery.order]
-        if work and work + cost > ITEMS_MAX:
-            steps.append([])
-            work = 0
-        steps[-1].append(delivery.item)
-        work += cost
-    return steps
+        cost = 1 if delivery.is_behind else 1 + newer_by_key[delivery.order]
+        if batch_cost and batch_cost + cost > ITEMS_MAX:
+            batches.append([])
+            batch_cost = 0
+        batches[-1].append(delivery.item)
+        batch_cost += cost
+    return batches
 
 
 def _removal_order(delivery: Delivery) -> tuple[bool, int]:
@@ -394,12 +417,12 @@ def _removal_order(delivery: Delivery) -> tuple[bool, int]:
     return is_oldest_of_key, -revision
 
 
-def _log_gap(progress: _Progress, first: int) -> None:
+def _log_gap(progress: _Progress, first_kept: int) -> None:
     log.warning(
         "subscription missed changes that were pruned from history",
         subscription=progress.source.name,
         first_revision=progress.pending,
-        last_revision=first - 1,
+        last_revision=first_kept - 1,
     )
 
 
@@ -409,10 +432,12 @@ def _first_revision(horizon: Horizon, source: Subscription) -> int:
 
 
 def _deferred_revisions(source: Subscription) -> list[int]:
+    """Return the next revision of each slow key, whose messages are held back while the offset moves on."""
     return [next_revision(key.place) for key in source.deferred]
 
 
-def _check(progress: _Progress, before: int) -> SubscriptionCheck:
+def _check_up_to(progress: _Progress, before: int) -> SubscriptionCheck:
+    """Return a check that covers the revisions from the subscription's offset up to `before`."""
     source = progress.source
     checked = CheckedSpan(after=progress.search.offset, before_revision=before)
     return SubscriptionCheck(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, gaps=source.gaps, checked=checked)

@@ -58,22 +58,25 @@ class TaskPruner:
     async def _prune_oldest(self, queue: str, state: int, needed: int) -> int:
         """Prune the queue's oldest tasks in this state until `needed` bytes are free. Returns the bytes freed."""
         store = self._replica.store
-        latest = self._replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
-        series = schema.TASK + index.series(state + index.PRUNABLE, index.ALL, queue)
-        low = series + index.inverted(latest)
+        finished_by = self._replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
+        # A row of the index of tasks is PREFIX ~TIME ID, with one prefix for each queue and state. The time is
+        # inverted, so the oldest task comes last and the scan runs backwards.
+        row_prefix = schema.TASK + index.series(state + index.PRUNABLE, index.ALL, queue)
+        low = row_prefix + index.inverted(finished_by)
+        id_offset = len(row_prefix) + index.TIME.size
         budget = store.budget()
 
         freed = 0
-        async for rows in walk(store.scan_back, low, schema.after(series), budget, TASKS_MAX):
-            sizes: dict[str, int] = {}
+        async for rows in walk(store.scan_back, low, schema.after(row_prefix), budget, TASKS_MAX):
+            sizes: dict[str, int] = {}  # the tasks to prune, by id
             for row, _ in rows:
                 if freed >= needed:
                     break
-                id_ = row[len(series) + index.TIME.size :].decode()
-                end = read_end(TaskRows(store), id_)
-                if end is not None and end.time <= latest and may_prune(TaskRows(store), id_, end):
-                    sizes[id_] = end.prunable_bytes
-                    freed += end.prunable_bytes
+                id_ = row[id_offset:].decode()
+                outcome = read_end(TaskRows(store), id_)
+                if outcome is not None and outcome.time <= finished_by and may_prune(TaskRows(store), id_, outcome):
+                    sizes[id_] = outcome.prunable_bytes
+                    freed += outcome.prunable_bytes
                 await budget.pause_if_spent()
 
             for command in _commands(sizes):
@@ -86,7 +89,7 @@ class TaskPruner:
 def _commands(sizes: dict[str, int]) -> list[TaskCommand]:
     """Divide the tasks, whose sizes are given by id, into commands that each prune about BYTES_MAX."""
     commands: list[TaskCommand] = []
-    room = 0
+    room = 0  # the bytes that still fit into the last command
     for id_, size in sizes.items():
         if size > room:
             commands.append(TaskCommand())

@@ -1,4 +1,7 @@
-"""The store is divided fairly among *tenants*: a team's queues together, or any other queue alone."""
+"""The store is divided fairly among *tenants*: a team's queues together, or any other queue alone.
+
+A queue counts as the key kvstore/tasks/NAME. A team's queues are those under the prefix of one quota.
+"""
 
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.mvcc.quotas import QuotaTable
@@ -24,6 +27,7 @@ def team_quota(table: QuotaTable, queue: str) -> PrefixQuota | None:
 
 
 def tenant_of(table: QuotaTable, queue: str) -> bytes:
+    """Return the key that identifies the queue's tenant: its team's prefix, or else the queue's own key."""
     quota = team_quota(table, queue)
     return permission_key(queue) if quota is None else quota.prefix
 

@@ -1,4 +1,8 @@
-"""Measures the backlogs of topics: the messages that some subscription has not acknowledged, and message ids."""
+"""Measures the backlogs of topics: the messages that some subscription has not acknowledged, and message ids.
+
+A message is the *event* of a put. The rows of events sort by revision, so offsets are compared as rows. A `source` is
+the stored definition of a subscription.
+"""
 
 from collections import Counter
 from typing import NamedTuple, final
@@ -33,7 +37,7 @@ class TopicBacklogs:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._store = replica.store
-        self._tally = Tally()
+        self._tally = Tally()  # the running totals of each topic's messages
         # The subscription ids when `_tally` was built. A seek changes the id, which forces a rebuild.
         self._tallied_for: list[int] = []
         self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
@@ -47,11 +51,12 @@ class TopicBacklogs:
 
         # Each topic counts from the offset of its slowest subscription on.
         sizes: Counter[bytes] = Counter()
-        first_unread: dict[tuple[bytes, bytes], bytes] = {}
+        first_unread: dict[tuple[bytes, bytes], bytes] = {}  # an event row, by (prefix, topic)
+        after_all_events = schema.after(schema.EVENT)
         for (prefix, topic), series in self._tally.series.items():
-            narrower_prefix = max(prefix, topic)
+            narrower_prefix = max(prefix, topic, key=len)  # one of the two begins with the other
             rows = [offset.row for offset in offsets if may_read(offset.source, narrower_prefix)]
-            first_unread[prefix, topic] = min(rows, default=schema.after(schema.EVENT))
+            first_unread[prefix, topic] = min(rows, default=after_all_events)
             series.drop_before(first_unread[prefix, topic])
             sizes[prefix] += series.size
             await budget.pause_if_spent()
@@ -77,6 +82,7 @@ class TopicBacklogs:
         return offsets
 
     async def _update_tally(self, prefixes: frozenset[bytes], offsets: list[_Offset], end: bytes) -> None:
+        """Count the new messages. If the prefixes or the subscriptions have changed, recount from the oldest offset."""
         ids = [offset.source.id for offset in offsets]
         is_outdated = prefixes != self._tally.prefixes or ids != self._tallied_for
         if is_outdated or not offsets:
@@ -89,10 +95,10 @@ class TopicBacklogs:
         """Return the event row of the subscription's first unread message. Dispatched messages count as read."""
         offset = offset_of(self._store, source)
         row = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
-        for deferred_key in source.deferred:
+        for deferred_key in source.deferred:  # a slow key has an offset of its own, behind the subscription's
             row = min(row, row_after(deferred_key.place))
         first_revision = self._store.horizon.highest(*range_bounds(source.key, source.range_end))
-        return max(row, schema.event_from(first_revision))
+        return max(row, schema.event_from(first_revision))  # pruned messages do not count
 
     async def _read_queues(self, names: list[str], budget: Budget) -> None:
         """Update `_queued` from the queues of these subscriptions. Only the events of new messages are read."""
@@ -100,6 +106,7 @@ class TopicBacklogs:
         self._queued = {}
         for name in names:
             async for delivery in queued(self._store, name, budget):
+                # A task that is not a message gets revision 0, which has no event and is therefore skipped below.
                 revision, sub = message_offset(delivery.item) or (0, 0)
                 row = schema.event_row(revision, sub)
                 if row in known:
@@ -118,8 +125,9 @@ async def id_bytes(store: MvccStore, prefix: bytes, budget: Budget) -> int:
     """
     if topic_prefix(prefix) != prefix:
         return 0
-    ids = prefix[:-1] + b":ids/"
+    ids_prefix = prefix.removesuffix(b"/") + b":ids/"  # for example, .../orders/ has its ids under .../orders:ids/
     size = 0
-    async for rows in walk(store.scan, *schema.latest_rows(ids, schema.after(ids)), budget):
+    async for rows in walk(store.scan, *schema.latest_rows(ids_prefix, schema.after(ids_prefix)), budget):
+        # The keys of revoked leases keep their rows for a while, and do not count.
         size += sum([stored_bytes(kv) for _, kv in rows if not hides(store.ended, kv)])
     return size

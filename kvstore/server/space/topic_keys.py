@@ -50,39 +50,40 @@ class TopicKeys:
         self._replica = replica
         self._revision = replica.store.current_revision if revision is None else revision
         self._prefix = prefix
-        self._sizes: Counter[int] = Counter()  # the keys' total size, by age
+        self._bytes_by_age: Counter[int] = Counter()  # the keys' total size, by age
 
     async def measure(self) -> int:
-        """Return the size of the keys, as the quota counts it."""
+        """Return the size of the keys, as the quota counts it, and remember their sizes by age for `delete_oldest`."""
         async for topic_key in self._keys():
-            self._sizes[topic_key.age] += topic_key.size
-        return self._sizes.total()
+            self._bytes_by_age[topic_key.age] += topic_key.size
+        return self._bytes_by_age.total()
 
     async def delete_all(self, since: int) -> None:
         """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
         rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
         has_many = len(self._replica.store.scan(*rows).keys(MANY_KEYS)) == MANY_KEYS
         if since and has_many:
-            await self._delete_each(self._logged_keys(since))
+            await self._delete_each(self._keys_from_events(since))
         else:
             await self._delete_each(self._keys())
 
     async def delete_oldest(self, size: int) -> int:
         """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""
-        shares: Counter[int] = Counter()
-        for age in sorted(self._sizes, reverse=True):
-            shares[age] = min(self._sizes[age], size)
-            size -= shares[age]
+        to_delete_by_age: Counter[int] = Counter()
+        for age in sorted(self._bytes_by_age, reverse=True):
+            to_delete_by_age[age] = min(self._bytes_by_age[age], size)
+            size -= to_delete_by_age[age]
 
         async def oldest() -> AsyncGenerator[_Key, None]:
             async for topic_key in self._keys():
-                if shares[topic_key.age] > 0:
-                    shares[topic_key.age] -= topic_key.size
+                if to_delete_by_age[topic_key.age] > 0:
+                    to_delete_by_age[topic_key.age] -= topic_key.size
                     yield topic_key
 
         return await self._delete_each(oldest())
 
     async def _delete_each(self, keys: AsyncGenerator[_Key, None]) -> int:
+        """Delete the keys in batches, and return how many were proposed."""
         batch: list[_Key] = []
         count = batch_bytes = 0
         async for topic_key in keys:
@@ -98,6 +99,7 @@ class TopicKeys:
         return count
 
     async def _keys(self) -> AsyncGenerator[_Key, None]:
+        """Find the keys by scanning all current keys under the prefix. Keys that belong to no topic are skipped."""
         store = self._replica.store
         budget = store.background_budget()
         first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
@@ -111,7 +113,7 @@ class TopicKeys:
                     age = _rounded(self._revision - kv.mod_revision)
                     yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES)
 
-    async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
+    async def _keys_from_events(self, since: int) -> AsyncGenerator[_Key, None]:
         """Find the keys through their events from revision `since` on. Pruning keeps each key's newest event."""
         store = self._replica.store
         budget = store.background_budget()
@@ -127,7 +129,7 @@ class TopicKeys:
                 revision, _ = schema.split_event(row)
                 value = store.get_latest(key)
                 if value and KeyValue.FromString(value).mod_revision == revision:
-                    yield _Key(key, revision, 0, len(value) + KEY_BYTES)
+                    yield _Key(key, revision, age=0, size=len(value) + KEY_BYTES)  # `delete_all` ignores the age
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
@@ -147,7 +149,7 @@ class TopicKeyReclaimer:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._search_at = 0.0
+        self._search_at = 0.0  # no search begins before this monotonic time
 
     async def reclaim(self, needed: int, kept: int) -> bool:
         """Delete `needed` bytes of topic keys, but leave `kept`. Returns whether it deleted any. Raises KvError."""
@@ -157,7 +159,7 @@ class TopicKeyReclaimer:
 
         keys = TopicKeys(self._replica)
         size = min(needed, await keys.measure() - kept)
-        if size < kept:
+        if size < kept:  # the search has found little, so do not repeat it soon
             self._search_at = self._replica.now() + REST * (self._replica.now() - start)
         if size <= 0:
             return False
@@ -168,5 +170,6 @@ class TopicKeyReclaimer:
 
 
 def _rounded(age: int) -> int:
-    dropped = max(age.bit_length() - AGE_BITS, 0)
-    return age >> dropped << dropped
+    """Round down to AGE_BITS significant bits."""
+    low_bits = max(age.bit_length() - AGE_BITS, 0)
+    return age >> low_bits << low_bits

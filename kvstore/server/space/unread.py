@@ -1,4 +1,8 @@
-"""Finds what subscriptions have not read: the messages in their queues, and the changes after their offsets."""
+"""Finds what subscriptions have not read: the messages in their queues, and the changes after their offsets.
+
+Each change is stored as an *event*. The rows of events sort by revision, so a row also serves as a position in the
+history.
+"""
 
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Sequence
@@ -37,13 +41,14 @@ async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[
 async def oldest_dead_letter(store: MvccStore, name: str, first: int, end: int, budget: Budget) -> int:
     """Return the lowest revision in [first, end) of a subscription's dead letters, or `end` if there is none."""
     rows = TaskRows(store)
+    oldest = end
     async for id_, _ in _task_rows(store, UNSUCCESSFUL, name, budget):
         revision = message_revision(id_)
-        if revision is None or not first <= revision < end:
+        if revision is None or not first <= revision < oldest:
             continue
         if _is_dead_letter(rows, id_, SUBSCRIPTION_QUEUE + name):
-            end = revision
-    return end
+            oldest = revision
+    return oldest
 
 
 def _is_dead_letter(rows: TaskRows, id_: str, queue: str) -> bool:
@@ -72,9 +77,9 @@ class Search:
     source: Subscription
     offset: Place
     start: bytes  # the event row at which the search begins
-    low: bytes
-    high: bytes | None
-    match: bytes = b""  # the event row of the change that was found
+    low: bytes  # the subscription reads the keys [low, high)
+    high: bytes | None  # None if the range has no end
+    match: bytes = b""  # the event row of the change that was found; empty while there is none
 
     @staticmethod
     def of(source: Subscription, offset: Place, first_revision: int) -> "Search":
@@ -86,32 +91,34 @@ class _Event(NamedTuple):
     key: bytes
     row: bytes
     kind: "Change.Kind.ValueType"
-    is_reclaimed: bool
+    is_reclaimed: bool  # whether the cluster itself deleted the key, to free space
 
 
 async def search_all(store: MvccStore, searches: Sequence[Search], end_revision: int) -> None:
     """Run all searches up to `end_revision` in one pass over the events, so that idle subscriptions are cheap.
+
+    Each search gets its result in its `match`.
 
     The pass also covers pruned revisions, where only the newest put of each key remains. Finding such a put shows that
     the subscription has missed a change. Missed changes of deleted keys cannot be detected this way.
     """
     budget = store.background_budget()
     end = schema.event_from(end_revision)
-    waiting = sorted(searches, key=lambda search: search.start, reverse=True)
+    not_started = sorted(searches, key=lambda search: search.start, reverse=True)  # the earliest comes last
     active: list[Search] = []
-    begin = b""
-    while active or waiting:
+    next_row = b""
+    while active or not_started:
         count = _CHUNK
         if not active:
             # Skip to the next search. It usually matches its first event, so read only that one.
-            begin = waiting[-1].start
+            next_row = not_started[-1].start
             count = 1
-        events, begin = await _read_chunk(store, begin, end, count, budget)
+        events, next_row = await _read_chunk(store, next_row, end, count, budget)
         if not events:
             return
 
-        while waiting and waiting[-1].start < begin:
-            active.append(waiting.pop())
+        while not_started and not_started[-1].start < next_row:
+            active.append(not_started.pop())
         for search in active:
             search.match = _first_match(store, search, events)
             await budget.pause_if_spent()
@@ -133,12 +140,13 @@ async def _read_chunk(
 
     if not events:
         return [], end
-    next_row = events[-1].row + b"\0"
+    next_row = events[-1].row + b"\0"  # the smallest row after the last one
     return sorted(events), next_row
 
 
 def _first_match(store: MvccStore, search: Search, events: list[_Event]) -> bytes:
     """Return the row of the earliest event that the subscription would receive, or b"". `events` is in key order."""
+    # Select the events of the subscription's keys. The tuple (key,) sorts before every event of that key.
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
@@ -179,4 +187,4 @@ def may_hide_unread(store: MvccStore, search: Search) -> bool:
     kv = KeyValue.FromString(event_kv(event))
     if kv.version == 2:  # the only earlier change is the key's creation, whose revision is known
         return kv.create_revision > search.offset.revision
-    return kv.version > 2
+    return kv.version > 2  # version 1 has no earlier change; beyond 2, their revisions are unknown

@@ -35,9 +35,9 @@ def first_time(schedule: TaskSchedule, stored: TaskSchedule | None, now_ms: int,
     """
     next_ms = next_time(schedule, now_ms, offset_ms)
     _zone(schedule.time_zone)  # Validate the time zone even for an interval schedule, which does not use it.
-    if stored is None or not stored.next_ms:
+    if stored is None or not stored.next_ms:  # the schedule is new, or has no next run
         return next_ms
-    if _calendar(stored) != _calendar(schedule):
+    if _timing(stored) != _timing(schedule):
         return next_ms
 
     is_due = stored.next_ms <= now_ms
@@ -46,7 +46,7 @@ def first_time(schedule: TaskSchedule, stored: TaskSchedule | None, now_ms: int,
     return next_ms
 
 
-def _calendar(schedule: TaskSchedule) -> tuple[str, str, int]:
+def _timing(schedule: TaskSchedule) -> tuple[str, str, int]:
     return schedule.cron, schedule.time_zone, schedule.every_ms
 
 
@@ -59,7 +59,8 @@ def next_time(schedule: TaskSchedule, after_ms: int, offset_ms: int = 0) -> int:
     """
     if reason := too_long(schedule):
         raise _invalid(reason)
-    if bool(schedule.cron) == bool(schedule.every_ms):
+    has_both_or_neither = bool(schedule.cron) == bool(schedule.every_ms)
+    if has_both_or_neither:
         raise _invalid("a schedule needs either `cron` or `every_ms`")
 
     if schedule.every_ms:
@@ -74,7 +75,7 @@ def next_time(schedule: TaskSchedule, after_ms: int, offset_ms: int = 0) -> int:
 def _next_interval(schedule: TaskSchedule, after_ms: int) -> int:
     if schedule.every_ms < EVERY_MS_MIN:
         raise _invalid(f"an interval must be at least one second, not {schedule.every_ms} ms")
-    last_ms = schedule.next_ms or after_ms
+    last_ms = schedule.next_ms or after_ms  # a schedule without a run yet counts from `after_ms`
     missed_runs = max((after_ms - last_ms) // schedule.every_ms, 0)
     return last_ms + (missed_runs + 1) * schedule.every_ms
 

@@ -29,13 +29,13 @@ log = structlog.get_logger(__name__)
 
 
 async def run(replica: Replica) -> None:
-    checked = (0, 0)  # the term and the time correction at the last complete check
+    last_checked = (0, 0)  # the term and the time correction at the last complete check
     while True:
         await asyncio.sleep(CHECK_SECONDS)
         if not replica.leads or replica.store.feature_level < schema.LEVEL_ISOLATION:
             continue
         current = (replica.node.term, read_offset(replica.store))
-        if current != checked:
+        if current != last_checked:
             try:
                 await replica.linearizable()
                 await check_schedules(replica)
@@ -44,19 +44,19 @@ async def run(replica: Replica) -> None:
                 continue
             except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
                 log.exception("could not check the schedules")
-            checked = current
+            last_checked = current
 
 
 async def check_schedules(replica: Replica) -> None:
     """Correct the timer of each schedule whose next run time is wrong. Raises KvError."""
-    after = ""
+    last_name = ""  # sorts before every name
     pause_at = replica.now() + CALENDAR_SECONDS
     while replica.leads:
-        page = list_schedules(replica.store, after, 1)
+        page = list_schedules(replica.store, last_name, count=1)
         if not page:
             return
         schedule = page[0]
-        after = schedule.name
+        last_name = schedule.name
 
         now_ms = replica.log_time() // MILLISECOND
         offset_ms = read_offset(replica.store) // MILLISECOND
@@ -66,7 +66,7 @@ async def check_schedules(replica: Replica) -> None:
             await replica.propose_one(Op.TIME, TimeCommand(move_schedule=moved).SerializeToString())
             log.info("corrected the next run time of a schedule", schedule=schedule.name)
             pause_at = replica.now() + CALENDAR_SECONDS
-        elif replica.now() >= pause_at:
+        elif replica.now() >= pause_at:  # cron expressions are slow to evaluate, so let other work run
             await asyncio.sleep(POLL_SECONDS)
             pause_at = replica.now() + CALENDAR_SECONDS
 
@@ -75,6 +75,7 @@ def _right_time(schedule: TaskSchedule, now_ms: int, offset_ms: int) -> int:
     """Return the time at which the schedule should run next."""
     if schedule.paused or _keeps_timer(schedule, now_ms):
         return schedule.next_ms
+    # This copy lacks the stored `next_ms`, which may be wrong and from which an interval would be counted.
     calendar = TaskSchedule(cron=schedule.cron, time_zone=schedule.time_zone, every_ms=schedule.every_ms)
     try:
         return next_time(calendar, now_ms, offset_ms)
@@ -88,4 +89,5 @@ def _keeps_timer(schedule: TaskSchedule, now_ms: int) -> bool:
     latest_ms = now_ms
     if schedule.every_ms:
         latest_ms += schedule.every_ms + INTERVAL_SLACK_MS
-    return 0 < schedule.next_ms <= latest_ms
+    has_timer = schedule.next_ms > 0
+    return has_timer and schedule.next_ms <= latest_ms

@@ -1,4 +1,8 @@
-"""The leader proposes the task timers that are due. The applier checks them again against the entry's time."""
+"""The leader proposes the task timers that are due. The applier checks them again against the entry's time.
+
+A timer is a row whose key sorts by the time at which it is due. Its value is one byte for its kind, followed by its
+subject, such as the id of a task or the name of a schedule.
+"""
 
 import asyncio
 import math
@@ -27,12 +31,13 @@ from kvstore.state.tasks.tables.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
-REFUSED_SECONDS: Final = 1.0
+REFUSED_SECONDS: Final = 1.0  # the pause after a failure
 LOG_SECONDS: Final = 60.0  # the least time between two log lines about dead letters, or about skipped runs
 LOGGED_NAMES_MAX: Final = 20  # the schedules that one log line names
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
-POSTPONED_MS: Final = 3_600_000
+POSTPONED_MS: Final = 3_600_000  # the delay of a schedule whose next run time could not be computed
+NO_NEXT_RUN: Final = 0
 # A longer gap between two polls counts as an outage, during which workers could not report their results.
 PAUSE_SECONDS: Final = 2.0
 REPORT_SECONDS: Final = 5.0  # after an outage, how long workers get to report before their attempts time out
@@ -87,13 +92,14 @@ class TaskClock:
         knows_time: Callable[[], bool] = lambda: True,
         has_room: Callable[[str, int, int], bool] = lambda *_: True,
     ) -> None:
+        """`has_room` gets a queue, the size of a new task, and the bytes that the same proposal already adds."""
         self._has_room = has_room
         self._replica = replica
         self._knows_time = knows_time
         self._tasks = tasks
-        self._proposing = False
+        self._proposing = False  # also true during the pause after a failure
         self._polled_at = -math.inf  # the event loop time of the last poll
-        self._timeouts_from = 0.0
+        self._timeouts_from = 0.0  # no attempt times out before this event loop time
         self._log_at = -math.inf
         self._skipped_runs = _SkippedRuns(replica)
         self._has_more = False  # whether timers are due that did not fit into the last proposal
@@ -124,12 +130,17 @@ class TaskClock:
             self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
 
     def _due(self, now: int) -> TasksDue:
+        """Collect the next proposal, and set `_has_more`.
+
+        It has the attempts that have timed out, the queues that a limit no longer blocks, and the timers that are due.
+        For each schedule among those, `next` has the time of the following run.
+        """
         ledger = self._tasks.ledger
         timers = self._timers(now)
         rows = TaskRows(self._replica.store)
         due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
-        sizes: list[int] = []
+        reserved_sizes: list[int] = []
 
         for timer, value in timers:
             if not value.startswith(schedules.TIMER):
@@ -138,7 +149,7 @@ class TaskClock:
                 continue
 
             name = value.removeprefix(schedules.TIMER).decode()
-            is_full = self._must_skip(name, sizes)
+            is_full = not self._reserve_room(name, reserved_sizes)
             if due.next and is_full != due.is_full:
                 break  # a proposal either runs or skips all of its schedules
             due.is_full = is_full
@@ -153,19 +164,20 @@ class TaskClock:
     def _log_if_dead_letter(self, rows: TaskRows, timer: bytes, value: bytes) -> None:
         if self._replica.now() >= self._log_at and deletes_dead_letter(rows, timer, value):
             self._log_at = self._replica.now() + LOG_SECONDS
-            log.info("deleting dead letters whose time to be kept has ended", first=value[1:].decode())
+            task_id = value[1:].decode()  # after the timer's kind
+            log.info("deleting dead letters whose time to be kept has ended", first=task_id)
 
-    def _must_skip(self, name: str, sizes: list[int]) -> bool:
-        """Whether the store has no room for a schedule's task. If it has, the task's size is appended to `sizes`."""
+    def _reserve_room(self, name: str, reserved_sizes: list[int]) -> bool:
+        """Add the size of a schedule's task to `reserved_sizes`. Return False if the store has no room for it."""
         store = self._replica.store
         schedule = read_schedule(TaskRows(store), name)
         if schedule is None or store.feature_level < schema.LEVEL_DELIVERY:
-            return False
-        size = task_bytes(schedule.task)
-        if AlarmType.NOSPACE in raised(store) or not self._has_room(schedule.task.queue, size, sum(sizes)):
             return True
-        sizes.append(size)
-        return False
+        size = task_bytes(schedule.task)
+        if AlarmType.NOSPACE in raised(store) or not self._has_room(schedule.task.queue, size, sum(reserved_sizes)):
+            return False
+        reserved_sizes.append(size)
+        return True
 
     def _timed_out(self, now: int) -> list[int]:
         """Return the fencing tokens of the attempts that have exceeded their run timeout.
@@ -185,10 +197,10 @@ class TaskClock:
         return ledger.overdue(now)[:TIMERS_MAX]
 
     def _next_time(self, name: str, now_ms: int) -> int:
-        """Return the schedule's next run time after the run that is due, or 0 if there is none."""
+        """Return the schedule's next run time after the run that is due, or NO_NEXT_RUN."""
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
-            return 0  # the applier will also find that the schedule is gone
+            return NO_NEXT_RUN  # the applier will also find that the schedule is gone
         try:
             offset_ms = read_offset(self._replica.store) // MILLISECOND
             is_late = now_ms - schedule.next_ms >= EVERY_MS_MIN
@@ -198,8 +210,8 @@ class TaskClock:
         except KvError as error:
             log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
             # Postpone the run, since the next leader may know a time zone that this member lacks. If the schedule's
-            # text is too long, return 0 (no next run) instead, since no member will parse it.
-            return 0 if too_long(schedule) else now_ms + POSTPONED_MS
+            # text is too long, it gets no next run instead, since no member will parse it.
+            return NO_NEXT_RUN if too_long(schedule) else now_ms + POSTPONED_MS
 
     def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
         """Return the key and the value of the timers that are due, and note where the next scan can begin."""
