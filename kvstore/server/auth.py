@@ -9,6 +9,9 @@ more than this one. The token contains the index that this member must apply bef
 waits for that. Likewise, a call waits for the keys of the OIDC issuer if its token names an unknown one. Another member
 may also have acknowledged a change of permissions, so the guard passes the read barrier before any decision that is
 final. kvstore/auth/DESIGN.md lists what a service must do.
+
+There are three kinds of token. A *simple* token is "RANDOM.INDEX", and is issued through the log. With
+--auth-token=jwt, a member signs a JWT instead. An OIDC token is signed by an outside issuer.
 """
 
 import asyncio
@@ -67,7 +70,8 @@ LOGGED_OUT: Final = KvError(
 )
 
 
-_CHECKS: Final[dict[str, Callable[[bytes, int], object]]] = {
+# By method: a function of the encoded request and --max-txn-ops that raises KvError if the request is invalid.
+_VALIDATORS: Final[dict[str, Callable[[bytes, int], object]]] = {
     "/etcdserverpb.KV/Range": lambda request, _: check_range(RangeRequest.FromString(request)),
     "/etcdserverpb.KV/RangeStream": lambda request, _: check_range(RangeRequest.FromString(request)),
     "/etcdserverpb.KV/Put": lambda request, _: check_put(PutRequest.FromString(request)),
@@ -88,14 +92,14 @@ class Auth:
         self._replica = replica
         self._store = replica.store
         self._by_certificate = settings.by_certificate
-        self._jwt = jwt_tokens(settings.jwt)
+        self._jwt = jwt_tokens(settings.jwt)  # None if this member issues simple tokens
         self._jwt_options = settings.jwt
         self._issuers: Issuers | None = None
         if settings.oidc is not None:
             from kvstore.server import issuer  # imported late, since it loads the cryptography package
 
             self._issuers = issuer.Issuers(settings.issuers, replica.config.data_dir)
-        self._expiring: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
+        self._oidc_logins: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
         self._simple = SimpleTokens(settings.token_ttl)
         self.passwords = Passwords(settings.bcrypt_cost)
         self._waiting = 0  # how many calls wait for this member to apply the entry that issued their token
@@ -103,7 +107,7 @@ class Auth:
         # Callbacks that run when users or roles change, before any later write is sent to a client. They must not
         # raise.
         self.on_change: list[Callable[[], None]] = []
-        self._announced = self.table
+        self._announced_table = self.table
         self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # the logins from `delegate`, by token
         self._store.on_swap += (self.forget, self._announce)
 
@@ -130,6 +134,7 @@ class Auth:
 
         token = _token(caller)
         if token:
+            # The fast path is for a simple token that this member has checked before.
             identity = self._simple.recall(token, self._replica.now(), store.last_entry_time, table.revision)
             if identity is None:
                 identity = self._identify_token(token, table)
@@ -166,6 +171,7 @@ class Auth:
         return token, login
 
     def _identify_token(self, token: str, table: AuthTable) -> Identity | None:
+        """Try each kind of token in turn. Returns None if the token is unknown, and raises KvError if it is refused."""
         login = self._delegated.get(token)
         if login is not None:
             return login.identity()
@@ -191,7 +197,7 @@ class Auth:
         if user is None:
             return None
         if index <= self._store.applied_index:
-            self._simple.remember(token, random_part)
+            self._simple.remember(token, random_part)  # for the fast paths of `identify` and `is_ahead`
         return Identity(user, table.revision)
 
     def _verify_oidc_token(self, token: str) -> "Verified | None":
@@ -203,9 +209,9 @@ class Auth:
         """If the caller has an OIDC token, end the login with it. Expiry is an issuer's only way to revoke access."""
         token = _token(caller)
         parent = self._delegated.get(token)
-        verified = self._verify_oidc_token(token) if parent is None else self._expiring.get(parent)
+        verified = self._verify_oidc_token(token) if parent is None else self._oidc_logins.get(parent)
         if verified is not None:
-            self._expiring[login] = verified
+            self._oidc_logins[login] = verified
 
     def is_ahead(self, caller: Caller) -> bool:
         """Whether the caller's token comes from a log entry or an OIDC key that this member does not have yet."""
@@ -263,7 +269,7 @@ class Auth:
 
     def _validation_error(self, method: str, request: bytes) -> KvError | None:
         """Return the validation error of a request, if any. As in etcd, it takes precedence over permission errors."""
-        check = _CHECKS.get(method)
+        check = _VALIDATORS.get(method)
         try:
             if check is not None:
                 check(request, self._replica.config.max_txn_ops)
@@ -274,6 +280,7 @@ class Auth:
         return None
 
     def admit(self, method: str, calls: list[Call], handler: CallHandler) -> list[Call]:
+        """Return the calls that may proceed now. The others are checked again once this member has caught up."""
         admitted = []
         for call in calls:
             if self.is_ahead(call) or self.refusal(method, call, call.request) is not None:
@@ -294,7 +301,8 @@ class Auth:
         """Raise KvError if the caller may not make this request."""
         await self.caught_up(caller)
         refused = self.refusal(method, caller, request) if self.is_on else None
-        # Authentication may have just been enabled. That is worth a wait only for the methods that need root.
+        # A decision is final if neither apply nor the read checks again, so it needs the newest permissions. If
+        # authentication seems off, it may have just been enabled; only the methods that need root wait to find out.
         is_final = False
         if method in methods.DECIDED_BY_RULE:
             is_final = self.is_on or methods.METHODS[method] is methods.root
@@ -305,6 +313,7 @@ class Auth:
             raise refused.fresh()
 
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler:
+        """Hold back a new stream's handler until this member knows the caller's token and the newest permissions."""
         deferred = DeferredStream(stream, factory, HELD_BYTES_MAX)
         self._background.start(self._open_later(stream, deferred))
         return deferred
@@ -336,6 +345,7 @@ class Auth:
         user = table.users.get(name)
         if user is not None and user.options.no_password:
             raise NO_PASSWORD_USER.fresh()
+        # An unknown user is checked too, so that the duration does not reveal which names exist.
         if not await self.passwords.fits(password, b"" if user is None else user.password):
             # A name that is not a user's may be a password that was typed into the wrong field.
             log.warning("login failed", user="" if user is None else name)
@@ -348,13 +358,14 @@ class Auth:
         if self._jwt is None:
             random_part = tokens.draw()
             login.token = tokens.digest(random_part)
+        # A JWT stores nothing, but still needs this entry, with which apply checks `auth_revision`.
         await self._replica.propose_one(Op.AUTHENTICATE, login.SerializeToString(), auth_revision=identity.revision)
 
         jwt = self._jwt
         if jwt is None:
             return f"{random_part}.{self._store.applied_index}"
         now = self._replica.agreed_time() / 1e9
-        return await self.passwords.run(lambda: jwt.issue(identity, now))
+        return await self.passwords.run(lambda: jwt.issue(identity, now))  # signing is slow, so use a thread
 
     # Rotation and expiry
 
@@ -390,10 +401,11 @@ class Auth:
                     changed()
 
     def _end_logins(self, issuers: "Issuers", now: float) -> bool:
-        ended = [login for login, token in self._expiring.items() if not issuers.is_valid(token, now)]
+        """End the logins whose OIDC tokens are no longer valid, and return whether there were any."""
+        ended = [login for login, token in self._oidc_logins.items() if not issuers.is_valid(token, now)]
         for login in ended:
             login.has_ended = True
-            del self._expiring[login]
+            del self._oidc_logins[login]
         return bool(ended)
 
     # Called by the applier and the server
@@ -403,8 +415,9 @@ class Auth:
         self._announce()
 
     def _announce(self) -> None:
-        before = self._announced
-        self._announced = self.table
+        """Run the callbacks in `on_change` if users or roles have changed since the last call."""
+        before = self._announced_table
+        self._announced_table = self.table
         if self.is_on and self.table is not before:
             for changed in self.on_change:
                 changed()
@@ -438,7 +451,7 @@ class Login:
         if not table.enabled:
             return NOBODY
 
-        if not self.user:
+        if not self.user:  # the first call with authentication on ties the login to its user
             identity = self._auth.identify(self._caller)
             refused = table.refuse_stale(identity)
             if refused is not None:
@@ -463,7 +476,7 @@ def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
 
 
 def _token(caller: Caller) -> str:
-    token = caller.text("token") or caller.text("authorization")
-    if " " in token and token.lower().startswith(BEARER):
+    token = caller.text("token") or caller.text("authorization")  # etcd accepts both headers
+    if " " in token and token.lower().startswith(BEARER):  # the first test spares most tokens the `lower`
         return token[len(BEARER) :].lstrip()
     return token

@@ -67,7 +67,7 @@ class Issuer:
 
     def verified(self, token: str, now: float) -> Verified | None:
         """Return what the token proves, or None for another kind of token. Raises KvError with the reason."""
-        verdict = self.tokens.verdict(token)
+        verdict = self.tokens.verdict(token)  # does not depend on the time, which `refusal` checks below
         if verdict is None:
             return None
         if isinstance(verdict, KvError):
@@ -90,8 +90,10 @@ class Issuer:
         await is_set_within(self._next_fetch, WAIT_SECONDS)
 
     async def run(self) -> None:
+        """Fetch the keys periodically and on request, until this call is cancelled."""
         while True:
             self._fetch_requested.clear()
+            # This fetch may be too early for a key that is requested while it runs, so later callers get a new event.
             fetched = self._next_fetch
             self._next_fetch = asyncio.Event()
 
@@ -116,7 +118,7 @@ class Issuer:
                 self._saved = saved
                 log.info("fetched the keys of the OIDC issuer", issuer=self._options.issuer, keys=len(saved["keys"]))
         except _FAILURES as error:
-            self._problem = str(error) or "the issuer did not respond in time"
+            self._problem = str(error) or "the issuer did not respond in time"  # a TimeoutError has no text
             if self._problem != last_problem:
                 log.warning(
                     "cannot refresh the keys of the OIDC issuer; keeping the known ones",

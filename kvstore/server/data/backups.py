@@ -31,6 +31,7 @@ BACKUPS_MAX: Final = 2  # limits concurrent backups; each takes up to a core
 # A backup or a download (services/downloads.py) is abandoned when nothing has been read for this long.
 STALL_SECONDS: Final = 600.0
 CHECK_SECONDS: Final = 0.25
+_FROZEN_COPY_BYTES: Final = 0  # hard links need no room, so only the disk's reserve must be free
 
 BUSY: Final = KvError(
     Code.RESOURCE_EXHAUSTED, f"kvstore: this member is already taking {BACKUPS_MAX} backups; try again later"
@@ -79,7 +80,7 @@ class _FrozenCopy:
         try:
             while time.monotonic() - self.read_at < STALL_SECONDS:
                 await asyncio.sleep(CHECK_SECONDS)
-                disk.check_room(self.folder, needed=0)  # only the disk's reserve must be free
+                disk.check_room(self.folder, _FROZEN_COPY_BYTES)
             await self.remove(f"the backup was abandoned, because nothing was read for {STALL_SECONDS:.0f} s")
         except BackupError as error:
             await self.remove(f"the backup was abandoned: {error}")
@@ -152,7 +153,7 @@ class Backups:
 
     async def _take(self, labels: dict[str, Any]) -> _FrozenCopy:
         replica = self._replica
-        disk.check_room(replica.config.data_dir, needed=0)  # only the disk's reserve must be free
+        disk.check_room(replica.config.data_dir, _FROZEN_COPY_BYTES)
         is_current = await try_linearizable(replica)
         try:
             folder = await self._snapshots.freeze()

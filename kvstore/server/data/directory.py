@@ -21,7 +21,7 @@ entries that it acknowledged, so it could elect a leader that lacks acknowledged
 permanently.
 
 If the process exited while a snapshot was being installed, the store may be ahead of the log or have a different
-history. The log is then reset to the snapshot (scenario S-25). In all other cases, a store that does not match its log
+history. The log is then reset to the snapshot. In all other cases, a store that does not match its log
 is corrupt.
 
 member.json says `bootstrapped` once the log and the store hold their first rows durably. Before that, the member has
@@ -126,7 +126,7 @@ def new_identity(config: ServerConfig, cluster: int, member: int, instance: int)
 
 
 def random_instance() -> int:
-    return secrets.randbits(63) | 1
+    return secrets.randbits(63) | 1  # never 0, which stands for a member that has not started
 
 
 async def open_member(
@@ -159,13 +159,13 @@ async def open_member(
             is_bootstrapping = joining is None
             if is_bootstrapping and before_bootstrap is not None:
                 await before_bootstrap(config, channel_factory, server_factory)
-                stored = adopt_restored(path) or stored
+                stored = adopt_restored(path) or stored  # the callback may have restored a backup
         else:
             await _check_restart(config, stored, channel_factory)
 
         members = first_members(config) if joining is None else joining.first
         _mark_forced(config)
-        identity = _identify(path, config, members, stored, joining, new_instance)
+        identity = _write_next_identity(path, config, members, stored, joining, new_instance)
         if is_bootstrapping:
             (path / FEATURES_FILE).touch()  # the file becomes durable with the next write of member.json
 
@@ -173,8 +173,8 @@ async def open_member(
         open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
         options = store_options or StoreOptions()
         has_history = joining is None or joining.has_history
-        open_ = partial(_open, path, identity, members, has_history, lock, open_log, options)
-        member = await _open_healthy(config, identity, options, open_, channel_factory)
+        open_directory = partial(_open_log_and_store, path, identity, members, has_history, lock, open_log, options)
+        member = await _open_healthy(config, identity, options, open_directory, channel_factory)
         _check_address(config, member)
         return await _with_reported_members(config, member, joining, channel_factory)
     except BaseException as error:
@@ -201,7 +201,7 @@ def adopt_restored(path: Path) -> Identity | None:
     """If a finished restore is waiting in RESTORED_DIRECTORY, move its files up into the data directory.
 
     The data directory itself is not replaced, because it may be a mount point. member.json is moved last, so the next
-    start resumes an interrupted move.
+    start resumes an interrupted move. Returns the restored identity, or None if nothing was moved.
     """
     restored = path / RESTORED_DIRECTORY
     if not (restored / MEMBER_FILE).exists():
@@ -252,27 +252,28 @@ async def _open_healthy(
     config: ServerConfig,
     identity: Identity,
     options: StoreOptions,
-    open_: Callable[[], Awaitable[OpenMember]],
+    open_directory: Callable[[], Awaitable[OpenMember]],
     channel_factory: ChannelFactory,
 ) -> OpenMember:
     """Open the directory. If its state is corrupt, first replace it by another member's."""
     own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
     repair = Repair(config=config, identity=own, options=options, channel_factory=channel_factory)
     if config.repair_from_peers:
-        decide(config.data_dir)
+        decide(config.data_dir)  # allows the repair of a corruption that an earlier process has only recorded
     if is_marked_corrupt(config.data_dir):
         await repair.run()
 
     try:
-        return await open_()
+        return await open_directory()
     except StoreCorrupt as error:
         if not config.repair_from_peers:
             raise
         if not other_peer_urls(config):
             raise StoreCorrupt(f"{error}. The repair needs other members in --join or --initial-cluster") from error
-        mark(config.data_dir, str(error), [])
+        # The corrupt store cannot list the members, so the repair finds them through the settings.
+        mark(config.data_dir, str(error), members=[])
     await repair.run()
-    return await open_()
+    return await open_directory()
 
 
 def first_members(config: ServerConfig) -> list[Member]:
@@ -305,6 +306,7 @@ def take_lock(path: Path) -> int:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
+        # The file holds the process id of the lock's owner, which is written below.
         owner = os.pread(lock, 32, 0).decode(errors="replace").strip()
         os.close(lock)
         pid_note = f" (pid {owner})" if owner else ""
@@ -317,7 +319,7 @@ def take_lock(path: Path) -> int:
     return lock
 
 
-def _identify(
+def _write_next_identity(
     path: Path,
     config: ServerConfig,
     members: list[Member],
@@ -327,17 +329,17 @@ def _identify(
 ) -> Identity:
     """Return the member's identity with the next boot number, after writing it to the disk."""
     if joining is None:
-        own = next(member.id for member in members if member.name == config.name)
+        own_id = next(member.id for member in members if member.name == config.name)
         cluster = cluster_id([member.id for member in members])
     else:
-        own = joining.member_id
+        own_id = joining.member_id
         cluster = joining.cluster_id
 
     if stored is None:
         _check_empty(path)
-        stored = new_identity(config, cluster, own, new_instance())
+        stored = new_identity(config, cluster, own_id, new_instance())
     elif not stored.bootstrapped:
-        stored = replace(stored, cluster_id=cluster, member_id=own, name=config.name)
+        stored = replace(stored, cluster_id=cluster, member_id=own_id, name=config.name)
 
     fail("startBeforeIdentity")
     identity = replace(stored, boot=stored.boot + 1, joined=stored.joined or joining is not None)
@@ -381,15 +383,16 @@ async def _check_restart(config: ServerConfig, stored: Identity, channel_factory
             f"data directory {path} belongs to member {stored.name!r}, not to --name={config.name}; "
             f"give this member's own --data-dir, or --name={stored.name}"
         )
-    with suppress(FileNotFoundError):
-        raise BootstrapError(_describe_problem(path, (path / LOST_ENTRIES_FILE).read_text(encoding="utf-8").strip()))
+    with suppress(FileNotFoundError):  # the file exists only if the member must not start again
+        reason = (path / LOST_ENTRIES_FILE).read_text(encoding="utf-8").strip()
+        raise BootstrapError(_describe_problem(path, reason))
 
     names_new_cluster = config.initial_cluster_given and config.initial_cluster_state != "existing"
     if config.join:
         await check_cluster(config, stored.cluster_id, channel_factory)
     elif names_new_cluster and not stored.joined:
-        own = next(member.id for member in first_members(config) if member.name == config.name)
-        if own != stored.member_id:
+        own_id = next(member.id for member in first_members(config) if member.name == config.name)
+        if own_id != stored.member_id:
             await check_cluster(config, stored.cluster_id, channel_factory)
             log.warning(
                 "ignoring --initial-cluster and --initial-cluster-token, because this member already has data",
@@ -404,7 +407,7 @@ def _check_address(config: ServerConfig, member: OpenMember) -> None:
         return
 
     urls = config.initial_advertise_peer_urls
-    are_given = urls not in ((), (LOCAL_PEER,))
+    are_given = bool(urls) and urls != (LOCAL_PEER,)  # LOCAL_PEER is the default
     if are_given and sorted(row.peer_urls) != sorted(urls):
         log.warning(
             "this member's data has other peer URLs for it than --initial-advertise-peer-urls",
@@ -462,7 +465,7 @@ def _check_version(store: MvccStore) -> None:
         )
 
 
-async def _open(
+async def _open_log_and_store(
     path: Path,
     identity: Identity,
     members: list[Member],
@@ -482,8 +485,8 @@ async def _open(
 
         if not identity.bootstrapped:
             configuration = Configuration(tuple(member.id for member in members))
-            storage.reset(0, 0, configuration)
-            loaded = Loaded(hard_state=HardState(0, 0, 0), configuration=configuration)
+            storage.reset(0, 0, configuration)  # an empty log: index 0, term 0
+            loaded = Loaded(hard_state=HardState(term=0, vote=0, commit=0), configuration=configuration)
             cluster.bootstrap(members, has_history=has_history)
             await store.flush()
             identity = replace(identity, bootstrapped=True)
@@ -525,7 +528,7 @@ def _check_log_fits_store(
 ) -> None:
     """Check that the log has no gap after the store's applied index, and does not end before that index."""
     what_to_do = f"this member has lost data and must not start again on this directory. {RECOVERY}"
-    if not loaded.configuration.voters:
+    if not loaded.configuration.voters:  # every bootstrapped log has voters
         raise BootstrapError(f"the log in {folders.path / LOG_DIRECTORY} is gone; {what_to_do}")
     if not cluster.cluster_id:
         raise BootstrapError(f"the store in {folders.current} is gone; {what_to_do}")
