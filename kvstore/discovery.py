@@ -88,4 +88,4 @@ def _query(resolver: "Resolver", record_name: str) -> list[str]:
         raise DiscoveryError(f"could not look up the SRV record {record_name}: {error}") from None
     records = sorted(response, key=lambda record: (record.priority, -record.weight, record.target, record.port))
     targets = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
-    return [f"{host}:{port}" for host, port in targets if host != "."]
+    return [f"{host}:{port}" for host, port in targets if host != "."]  # the target "." means that there is no service

@@ -53,7 +53,12 @@ class Member:
         self._port = port
         self._settings = {name.replace("_", "-"): value for name, value in settings.items()}
         self._thread: threading.Thread | None = None
-        self._process = 0
+        self._process = 0  # the id of the process that has started the member; a forked child must not stop it
+
+        # Each start creates these anew.
+        self._loop: asyncio.AbstractEventLoop
+        self._stopping: asyncio.Event
+        self._ready_or_exited: threading.Event
 
     def __enter__(self) -> Self:
         self.start()
@@ -73,7 +78,7 @@ class Member:
             if self.error is None:
                 break
             self.stop()
-            if not attempts_left or not _is_taken(self.error):
+            if not attempts_left or not _is_port_taken(self.error):
                 raise self.error
         _stop_at_exit()
         _running.add(self)
@@ -85,11 +90,11 @@ class Member:
         new_loop = loop_factory() or asyncio.new_event_loop
         self._loop = new_loop()
         self._stopping = asyncio.Event()
-        self._changed = threading.Event()  # set when the member is ready or has exited
+        self._ready_or_exited = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kvstore member", daemon=True)
         try:
             self._thread.start()
-            self._changed.wait()
+            self._ready_or_exited.wait()
         except BaseException:  # such as Ctrl-C
             self.stop()
             raise
@@ -115,26 +120,27 @@ class Member:
             "initial-advertise-peer-urls": PEER_URL,
             "initial-cluster": f"{name}={PEER_URL}",
         }
-        return resolve(self._settings, {}, defaults)
+        no_environment: dict[str, str] = {}
+        return resolve(self._settings, no_environment, defaults)
 
     def _run(self) -> None:
         temporary = tempfile.mkdtemp(prefix="kvstore-") if self._data_dir is None else ""
         try:
             config = self._config(self._data_dir or Path(temporary, "data"))
             runner = asyncio.Runner(loop_factory=lambda: self._loop)
-            runner.run(app.serve(config, self._stopping, self._changed.set, _fail))
+            runner.run(app.serve(config, self._stopping, self._ready_or_exited.set, _fail))
             runner.close()
         except BaseException as error:  # the caller's thread reads it from `self.error`
             self.error = error
             # Closing the event loop would run the failed member's code again. So leave the loop open, and silence the
             # warnings about its pending tasks.
             self._loop.set_exception_handler(lambda *_: None)
-            if self._changed.is_set():  # otherwise `start` raises the error
+            if self._ready_or_exited.is_set():  # otherwise `start` raises the error
                 structlog.get_logger("kvstore").critical("embedded member has failed", reason=app.explain(error))
         finally:
             if temporary:
                 shutil.rmtree(temporary, ignore_errors=True)
-            self._changed.set()
+            self._ready_or_exited.set()
 
 
 _running: Final[set[Member]] = set()
@@ -142,7 +148,7 @@ _running: Final[set[Member]] = set()
 
 @functools.cache
 def _stop_at_exit() -> None:
-    """Register a hook that stops all members at exit.
+    """Register a hook that stops all members at exit. The cache makes this happen only once.
 
     An `atexit` hook would run too late, after Python has shut down the thread pools that the members need.
     """
@@ -158,7 +164,7 @@ def _fail(error: BaseException) -> NoReturn:
     raise MemberFailed(app.explain(error)) from error
 
 
-def _is_taken(error: BaseException) -> bool:
+def _is_port_taken(error: BaseException) -> bool:
     """Return whether the error means that another program took the port after `_free_port` found it."""
     return any(isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE for cause in (error, error.__cause__))
 

@@ -171,7 +171,7 @@ UPLOAD_DROPPED: Final = KvError(
 
 # Prefixes of error messages, each of which has a `Reason`. Older clients match on the prefixes themselves.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
-DIVERTED: Final = NOT_APPLIED + "member "
+DIVERTED: Final = NOT_APPLIED + "member "  # an unfit member asks the client to try another
 RESULT_PRUNED: Final = "kvstore: the task has completed"
 APPLIED: Final = "kvstore: the request was applied at revision "
 JOURNAL_FULL: Final = "kvstore: the run's journal is full: "
@@ -185,6 +185,7 @@ def not_applied(reason: str) -> KvError:
 
 
 def applied_without_response(revision: int, cause: KvError, detail: str = "") -> KvError:
+    """Return the error for a write whose response was dropped. It quotes `cause` without its prefix and its advice."""
     reason = cause.message.removeprefix(NOT_APPLIED).removeprefix("kvstore: ").partition(": ")[0]
     return KvError(Code.RESOURCE_EXHAUSTED, f"{APPLIED}{revision}{detail}, but its response was dropped: {reason}")
 
@@ -231,7 +232,7 @@ def token_refused(reason: str) -> KvError:
 
 TOKEN_EXPIRED: Final = token_refused("it has expired")
 
-# etcd's Go client repeats a write only at the texts of its own balancer, such as this one.
+# The form of DIVERTED for etcd's Go client, which retries a write only if the error has a text of its own balancer.
 GO_DIVERTED: Final = KvError(Code.UNAVAILABLE, "there is no connection available")
 
 REASON: Final = "kvstore-reason"  # the trailer that marks an error as the cluster's own, and not a proxy's

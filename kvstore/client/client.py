@@ -41,7 +41,8 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.direct_gets import DirectGets
     from kvstore.client.tasks import TaskCalls
 
-PROBE_MS: Final = 1000  # so that a connection that was dropped is replaced well within the 10 s of a lock's lease
+# How soon a silent connection is probed. A dropped one must be replaced well within the 10 s of a lock's lease.
+PROBE_MS: Final = 1000
 CONNECTIONS_MAX: Final = 64  # to one endpoint; a proxy allows about 100 calls on each, and some calls wait for long
 
 
@@ -77,7 +78,7 @@ class Client(
         False, a write is sent only once, as it is to etcd.
     """
 
-    _defers_imports = False
+    _defers_imports = False  # if True, a module is loaded only by the first call that needs it
 
     def __init__(
         self,
@@ -104,7 +105,9 @@ class Client(
         self._leases = LeaseHub(self._pool, dial_timeout)
         self._direct_gets: DirectGets | None = None  # set by the blocking client
 
-        # The program's own channels may be tied to one event loop, and to the endpoints that it has named.
+        # `_connect_again` makes a second client for another event loop. A client with the program's own channels
+        # neither does that nor follows membership changes, since those channels may be tied to one loop and to certain
+        # endpoints.
         self._connect_again: Callable[[], Client] | None = None
         if make_channel is None:
             self._connect_again = partial(_second_client, settings, self._membership)

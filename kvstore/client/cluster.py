@@ -186,16 +186,18 @@ class ClusterCalls:
         """
         stream = await self._calls.open(lambda e: e.maintenance.Snapshot, rpc_pb2.SnapshotRequest(), timeout, endpoint)
         digest = hashlib.sha256()
-        last = b""  # the last part is the checksum of the others
+        # The final part is the checksum of the others, so each part is hashed only when the next arrives.
+        last_blob = b""
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
-                if not last and _is_unconfirmed(message):
+                is_first_part = not last_blob
+                if is_first_part and _is_unconfirmed(message):
                     warn("the member could not reach a majority, so its snapshot may lack writes")
                 part = types.SnapshotPart.of(message)
-                digest.update(last)
-                last = part.blob
+                digest.update(last_blob)
+                last_blob = part.blob
                 yield part
-        if last != digest.digest():
+        if last_blob != digest.digest():
             raise DataLoss("the received snapshot is corrupt or incomplete")
 
     async def backup(
@@ -240,6 +242,7 @@ class ClusterCalls:
 
         endpoint: the address of the member.
         """
+        # Defragmenting changes no data, so it is retried like a read.
         await self._calls.read(lambda e: e.maintenance.Defragment, rpc_pb2.DefragmentRequest(), timeout, endpoint)
 
     async def downgrade(

@@ -61,7 +61,7 @@ log = Logger(__name__)
 QUEUE: Final = SUBSCRIPTION_QUEUE
 REMEMBERED_SECONDS: Final = 60.0  # how long the cluster recognizes a repeated `done`
 RETRY_SECONDS: Final = 0.2
-REFUSED_SECONDS: Final = 1.0
+REFUSED_SECONDS: Final = 1.0  # the pause before a failed batch of acknowledgements is sent again
 ACKS_MAX: Final = 500  # the most acknowledgements in one request
 REMEMBERED_MAX: Final = 10_000  # how many calls of `done` are kept to recognise a repeat
 
@@ -96,14 +96,16 @@ class Consumer:
         self._request = request
         self._timeout = timeout  # seconds to wait when entering and exiting
         self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
-        self._acked: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
+        self._unsent_acks: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
         self._flushing: asyncio.Task[None] | None = None
-        self._committed: deque[int] = deque(maxlen=REMEMBERED_MAX)  # hashes of a fencing token, writes and tasks
-        self._acknowledged: deque[int] = deque(maxlen=REMEMBERED_MAX)  # the latest acknowledged fencing tokens
+        # These two let the consumer warn of a `done` or a `failed` for a message that is already acknowledged.
+        self._done_digests: deque[int] = deque(maxlen=REMEMBERED_MAX)
+        self._sent_ack_tokens: deque[int] = deque(maxlen=REMEMBERED_MAX)
         self._spans = ConsumerSpans("messaging.consumer.group.name", request.subscription.name)
 
     async def __aenter__(self) -> Self:
-        if self._request.subscription.key or self._request.subscription.pattern:
+        has_source = self._request.subscription.key or self._request.subscription.pattern
+        if has_source:  # without keys or a topic, the consumer can only join a group that exists
             await until_admitted(partial(self._tasks.set_subscription, self._request))
         await self._inbox.open(self._timeout)
         return self
@@ -119,17 +121,17 @@ class Consumer:
                     await self._flushing
         await self._inbox.close(failure_of(error))
         if error is None:
-            self._inbox.check()
+            self._inbox.check()  # raises an error of the background tasks
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self._spans.around_async(self._messages())
 
     async def _messages(self) -> AsyncIterator[Message]:
         while True:
-            item = self._poll() or await self._next()
+            item = self._poll() or await self._next()  # wait only if no message is ready
             if item is None:
                 return
-            if isinstance(item, PendingGap):
+            if isinstance(item, PendingGap):  # unread messages have been pruned
                 await item.report()
             else:
                 yield item
@@ -163,12 +165,12 @@ class Consumer:
         """
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
-        work = [operation.SerializeToString() for operation in (*writes, *tasks)]
-        digest = hash((message.token, *work))
+        encoded_writes = [operation.SerializeToString() for operation in (*writes, *tasks)]
+        digest = hash((message.token, *encoded_writes))  # tells an exact repeat of this call from one with other writes
         was_assigned = self.has(message)
         failures = 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
-        doubt_since = inf  # when a try that may have committed began
+        uncertain_since = inf  # when the first try that may have committed began; infinite while there is none
         while True:
             began = time.monotonic()
             try:
@@ -176,21 +178,21 @@ class Consumer:
                 break
             except StaleAttempt:
                 self._inbox.forget(message.token)
-                if work and time.monotonic() - doubt_since > REMEMBERED_SECONDS:
+                if encoded_writes and time.monotonic() - uncertain_since > REMEMBERED_SECONDS:
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
             except Unavailable as error:  # the outcome is unknown, and retrying is idempotent
-                self._inbox.check_client()
+                self._inbox.check_client()  # raises if the client has been closed
                 if error.outcome_unknown:
-                    doubt_since = min(doubt_since, began)
+                    uncertain_since = min(uncertain_since, began)
                 failures = count_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
             self._inbox.forget(message.token)
-            self._acknowledged.append(message.token)
+            self._sent_ack_tokens.append(message.token)
             if was_assigned:
-                self._committed.append(digest)
-            elif work and digest not in self._committed:
+                self._done_digests.append(digest)
+            elif encoded_writes and digest not in self._done_digests:
                 warn(ALREADY_DONE)
         return outcome.completed
 
@@ -202,27 +204,27 @@ class Consumer:
         """
         self._inbox.check()
         self._inbox.handled(message.token)
-        self._acked.append((message.task, message.token))
+        self._unsent_acks.append((message.task, message.token))
         if self._flushing is None:
             self._flushing = asyncio.create_task(self._flush_acks())
 
     async def _flush_acks(self) -> None:
         try:
-            while acked := self._acked[:ACKS_MAX]:
+            while batch := self._unsent_acks[:ACKS_MAX]:
                 try:
-                    complete = partial(self._tasks.complete_many, acked)
-                    await self._inbox.settle([token for _, token in acked], until_admitted(complete))
+                    complete = partial(self._tasks.complete_many, batch)
+                    await self._inbox.settle([token for _, token in batch], until_admitted(complete))
                 except (Unavailable, Overloaded, ResponseDropped, DataLoss) as error:
                     self._inbox.check_client()
                     log.warning("could not acknowledge messages; retrying", reason=error.message)
                     await asyncio.sleep(REFUSED_SECONDS)
                     continue
-                del self._acked[: len(acked)]
-                for _, token in acked:
+                del self._unsent_acks[: len(batch)]
+                for _, token in batch:
                     self._inbox.forget(token)
-                    self._acknowledged.append(token)
+                    self._sent_ack_tokens.append(token)
         except ClientError as error:
-            self._acked.clear()
+            self._unsent_acks.clear()
             self._inbox.interrupt(error)
         finally:
             self._flushing = None
@@ -241,8 +243,8 @@ class Consumer:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        was_sent = not self.has(message) and message.token in self._acknowledged
-        if was_sent or (message.task, message.token) in self._acked:
+        was_sent = not self.has(message) and message.token in self._sent_ack_tokens
+        if was_sent or (message.task, message.token) in self._unsent_acks:
             warn(FAILED_TOO_LATE)
             return  # a failure report could overtake the batched acknowledgement
         self._spans.failed(message, error)

@@ -216,6 +216,7 @@ class ResponseDropped(ClientError):
     @property
     def revision(self) -> int:
         """The revision at which the write was applied, or 0 if it is unknown."""
+        # The message begins like "kvstore: the request was applied at revision 42".
         digits = re.match(r"\d+", self.message.removeprefix(table.APPLIED))
         return int(digits[0]) if digits else 0
 
@@ -302,6 +303,7 @@ _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.DEADLINE_EXCEEDED: DeadlineExceeded,
     Code.DATA_LOSS: DataLoss,
 }
+# Such as "grpc: received message larger than max (3000000 vs. 2097152)". The group is the limit.
 _TOO_LARGE: Final = re.compile(r"(?:grpc: r|SERVER: R)eceived message larger than max \(\d+ vs\. (\d{1,10})\)")
 _RESPONSE_BYTES_MAX: Final = 2**31 - 1  # the client accepts every response that gRPC can encode
 # With these codes the server has refused the request, so nothing was applied.
@@ -343,7 +345,7 @@ def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientE
         return refusal(message)
 
     error_class = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
-    if issubclass(error_class, Compacted):
+    if issubclass(error_class, Compacted):  # its constructor takes no `outcome_unknown`
         return error_class(message, code)
 
     # RESOURCE_EXHAUSTED does not prove that a write was refused: gRPC also reports it if the response is too large.

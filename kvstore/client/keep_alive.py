@@ -51,8 +51,8 @@ class KeepAlive:
         self._renewed = asyncio.Event()  # cleared by the iterator when it waits for the next renewal
         self._lost = asyncio.Event()
         self._error: ClientError | None = None
-        self._next: asyncio.TimerHandle | None = None
-        self._expiry: asyncio.TimerHandle | None = None
+        self._renewal_timer: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
         self._is_entered = True
@@ -111,7 +111,7 @@ class KeepAlive:
         self._cancel_timers()
 
     def _cancel_timers(self) -> None:
-        for timer in (self._next, self._expiry):
+        for timer in (self._renewal_timer, self._expiry_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -123,18 +123,19 @@ class KeepAlive:
 
     def answered(self, message: rpc_pb2.LeaseKeepAliveResponse) -> None:
         ttl = message.TTL
-        if not ttl:
+        if not ttl:  # a TTL of 0 means that the lease does not exist
             self.lose(NotFound(LEASE_NOT_FOUND.message))
             return
 
+        # No renewal is pending here if the response is to another `KeepAlive` of the same lease.
         sent_at = self._sent_at or _now()
         self._sent_at = None
         loop = asyncio.get_running_loop()
         self._cancel_timers()
-        self._next = loop.call_at(sent_at + ttl / RENEWALS_PER_TTL, self.ask)
+        self._renewal_timer = loop.call_at(sent_at + ttl / RENEWALS_PER_TTL, self.ask)
         if self._expires_locally:
             expired = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
-            self._expiry = loop.call_at(sent_at + ttl, self.lose, expired)
+            self._expiry_timer = loop.call_at(sent_at + ttl, self.lose, expired)
 
         self.ttl = ttl
         self.last = types.LeaseKept.of(message)
@@ -165,10 +166,10 @@ class LeaseHub:
     def __init__(self, pool: EndpointPool, dial_timeout: float) -> None:
         self._pool = pool
         self._dial_timeout = dial_timeout
-        self._kept: dict[int, list[KeepAlive]] = defaultdict(list)
-        self._outbox: asyncio.Queue[int] | None = None
+        self._kept: dict[int, list[KeepAlive]] = defaultdict(list)  # by lease id
+        self._outbox: asyncio.Queue[int] | None = None  # the leases to renew; None while there is no stream
         self._task: asyncio.Task[None] | None = None
-        self._waited = 0.0  # seconds without a response while a renewal is pending
+        self._waited_seconds = 0.0  # seconds without a response while a renewal is pending
         self._met_busy_member = False  # the last stream was given up although its member was alive
         self.resumption = Resumption(pool, is_urgent=True)
 
@@ -220,7 +221,8 @@ class LeaseHub:
             keep_alive.lose(error)
 
     async def _run(self) -> None:
-        self._fail_all(await self.resumption.run(self._follow, self._dial_timeout))
+        permanent_error = await self.resumption.run(self._follow, self._dial_timeout)
+        self._fail_all(permanent_error)
 
     async def _follow(self, endpoint: Endpoint) -> None:
         """Keep all leases alive on one stream until it ends."""
@@ -229,15 +231,16 @@ class LeaseHub:
             keep_alive.ask()
 
         call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=self.resumption.metadata)
-        self._waited = 0.0
+        self._waited_seconds = 0.0
         reading = asyncio.create_task(self._read(call))
         try:
             while True:
                 await asyncio.wait([reading], timeout=POLL_SECONDS)
                 if reading.done():
-                    reading.result()
+                    reading.result()  # raises the stream's error, if any
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
-                if self._is_overdue():
+                is_overdue = self._count_poll()
+                if is_overdue:
                     self._met_busy_member = self.resumption.has_responded
                     self.resumption.avoid(endpoint)
                     raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
@@ -250,25 +253,29 @@ class LeaseHub:
     async def _read(self, call: Any) -> None:
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
-                self._waited = -POLL_SECONDS  # the next poll ends an interval that has had a response
+                self._waited_seconds = -POLL_SECONDS  # the next poll brings it to 0, so this interval does not count
                 self._met_busy_member = False
                 self.resumption.succeeded()
                 for keep_alive in list(self._kept.get(message.ID, ())):
                     keep_alive.answered(message)
 
-    def _is_overdue(self) -> bool:
-        """Count a poll. The timeout counts from the last response, so the client stays with a member that is busy."""
-        self._waited += POLL_SECONDS
-        if not self._waited:
+    def _count_poll(self) -> bool:
+        """Add one poll interval to the wait, and return whether a response is overdue.
+
+        The wait counts from the last response for any lease, so the client stays with a member that is busy. It is
+        counted in polls, because a clock would also advance while the program blocks its own event loop.
+        """
+        self._waited_seconds += POLL_SECONDS
+        if self._waited_seconds == 0:  # a response has arrived during this interval
             return False
         timeouts = [keep_alive.patience for keep_alive in self._all() if keep_alive.waits]
         if not timeouts:
-            self._waited = 0.0
+            self._waited_seconds = 0.0
             return False
 
         # If one member was too busy, all may be overloaded, and moving on as quickly again would renew nothing.
         factor = 2 if self._met_busy_member else 1
-        return self._waited >= factor * min(timeouts)
+        return self._waited_seconds >= factor * min(timeouts)
 
 
 async def _requests(outbox: asyncio.Queue[int]) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:

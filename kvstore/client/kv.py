@@ -82,8 +82,8 @@ class KeyCalls:
             return GetResult.of(await read(lambda e: e.kv.Range, request, timeout))
         if request.serializable or not 0 < max_staleness < STALENESS_SECONDS_MAX:
             raise ValueError("max_staleness must be a positive number of seconds and cannot be used with serializable")
-        bound = ("max-staleness-ms", str(int(max_staleness * 1000)))
-        return GetResult.of(await read(lambda e: with_header(e.kv.Range, bound), request, timeout))
+        staleness_header = ("max-staleness-ms", str(int(max_staleness * 1000)))
+        return GetResult.of(await read(lambda e: with_header(e.kv.Range, staleness_header), request, timeout))
 
     async def put(
         self,
@@ -179,7 +179,7 @@ class KeyCalls:
 
         prefix: the prefix, which may be empty. etcd and earlier versions have no TTLs, so the result is None there.
         """
-        key, range_end = key_range(prefix, None, True, False)
+        key, range_end = key_range(prefix, range_end=None, prefix=True, from_key=False)
         request = keys_pb2.FindTtlRequest(key=key, range_end=range_end)
         try:
             response = await self._calls.read(lambda e: e.keys.FindTtl, request, timeout)
@@ -276,9 +276,11 @@ class KeyCalls:
         key, it continues from kvstore's history. Older servers raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
+        # A read of the current state must omit expired keys, even though it is pinned to a revision below.
         header = (SKIP_EXPIRED, "false" if revision else "true")
         is_range = range_end or prefix or from_key
         if is_range and not revision:  # a range must resume at the same revision
+            # Only the revision in the header is used. An empty key would be refused.
             current = await self.get(key or b"\0", keys_only=True, serializable=serializable)
             revision = current.header.revision
 
@@ -286,9 +288,9 @@ class KeyCalls:
         request.keys_only = keys_only
         request.serializable = serializable
         is_resumed = False
-        breaks = 0
+        breaks = 0  # the streams in a row that have broken without a new key
         while True:
-            last_key = b""
+            last_key = b""  # empty until this stream has delivered a key
             stream, kvs_of = await self._open_range(request, header, timeout, is_resumed=is_resumed)
             try:
                 async for message in stream.messages(timeout):
@@ -299,7 +301,8 @@ class KeyCalls:
                         yield kv
                 return
             except (Unavailable, Compacted) as error:
-                if limit and not request.limit:
+                has_reached_limit = limit and request.limit == 0
+                if has_reached_limit:
                     return
                 if not last_key:
                     breaks += 1
@@ -307,9 +310,9 @@ class KeyCalls:
                         raise
                     continue
                 breaks = 0
-                if not request.range_end:
+                if not request.range_end:  # the only key has been delivered
                     return
-                request.key = last_key + b"\0"
+                request.key = last_key + b"\0"  # the smallest key after `last_key`
                 is_resumed = True
 
     async def _open_range(
@@ -323,6 +326,7 @@ class KeyCalls:
             return stream, lambda message: message.range_response.kvs
         except Compacted:
             if is_resumed:
+                # Read the rest from the history, whose request has fields of the same names.
                 past = history_pb2.StateAtRequest(**{field.name: value for field, value in request.ListFields()})
                 with suppress(ClientError):  # etcd has no history, and kvstore's may be pruned
                     stream = await self._calls.open(lambda e: e.history.StateAt, past, timeout)

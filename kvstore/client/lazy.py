@@ -61,4 +61,4 @@ def load_deferred() -> None:
         import_module(name)
     types = import_module("kvstore.client.types")
     for name in types.__all__:
-        setattr(types, name, getattr(types, name))
+        setattr(types, name, getattr(types, name))  # loads the name's module, and spares later uses the lookup

@@ -12,19 +12,21 @@ from kvstore.common.redaction import redact_urls
 
 Place: TypeAlias = tuple[str, int, dict[str, Any]]  # a file, a line, and the globals of its module
 
-_OWN: Final = ("kvstore.client", "kvstore.tasks", "kvstore.contrib", "contextlib")
-_waiting: Final = ContextVar[Place | None]("kvstore caller", default=None)  # the line that waits for the client's loop
+_LIBRARY_MODULES: Final = ("kvstore.client", "kvstore.tasks", "kvstore.contrib", "contextlib")
+# The line of the program that waits, in another thread, for the coroutine that runs in this context.
+_blocked_caller: Final = ContextVar[Place | None]("kvstore caller", default=None)
 
 
 def caller() -> Place:
     """Return the program's line that has called the client, in this thread or through a blocking wrapper."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_OWN):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_LIBRARY_MODULES):
         frame = frame.f_back
 
+    # On the blocking client's background loop, the stack has no frame of the program.
     is_event_loop = frame.f_back is None or frame.f_globals.get("__name__") in ("threading", "asyncio.events")
     if is_event_loop:
-        waiting_caller = _waiting.get()
+        waiting_caller = _blocked_caller.get()
         if waiting_caller is not None:
             return waiting_caller
     return frame.f_code.co_filename, frame.f_lineno, frame.f_globals
@@ -33,7 +35,7 @@ def caller() -> Place:
 def caller_context() -> Context:
     """Return a context in which `caller` finds the present caller from another thread."""
     context = copy_context()
-    context.run(_waiting.set, caller())
+    context.run(_blocked_caller.set, caller())
     return context
 
 
@@ -41,14 +43,14 @@ def warn(text: str) -> None:
     """Issue `text`, if there is any, as a warning at the program's line."""
     if text:
         file, line, module_globals = caller()
-        registry = module_globals.setdefault("__warningregistry__", {})
+        registry = module_globals.setdefault("__warningregistry__", {})  # where Python notes the warnings already shown
         module = module_globals.get("__name__", "<string>")
         warnings.warn_explicit(text, KvstoreWarning, file, line, module, registry)
 
 
 @lru_cache(maxsize=1024)
 def log_once(log: "Logger", event: str, **fields: object) -> None:
-    """Log a warning about the program's code, which every further task or call would repeat."""
+    """Log a warning that every further task or call would repeat. The cache suppresses the repeats."""
     log.warning(event, **fields)
 
 

@@ -129,7 +129,7 @@ class QuotaCalls:
 
         A write that would exceed a limit raises `QuotaExceeded`. A quota without limits only measures the usage.
         """
-        _check_limits(64, max_bytes=max_bytes, max_keys=max_keys, max_finished_bytes=max_finished_bytes)
+        _check_limits(bits=64, max_bytes=max_bytes, max_keys=max_keys, max_finished_bytes=max_finished_bytes)
         quota = pb.PrefixQuota(
             prefix=to_bytes(prefix), max_bytes=max_bytes, max_keys=max_keys, max_finished_bytes=max_finished_bytes
         )
@@ -154,7 +154,7 @@ class QuotaCalls:
 
         A user's quota replaces the default entirely, so a limit that its first quota leaves out no longer applies.
         """
-        _check_limits(32, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
+        _check_limits(bits=32, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
         quota = pb.UserQuota(user=user, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
         response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(user=quota), timeout)
         return UserQuota.of(response.user)
@@ -178,7 +178,7 @@ class QuotaCalls:
         """
         if not isinstance(topic, str):
             raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")
-        _check_limits(64, max_bytes=max_bytes, max_messages=max_messages)
+        _check_limits(bits=64, max_bytes=max_bytes, max_messages=max_messages)
         age = None if max_age is None else duration_ms("max_age", max_age)
         limits = pb.TopicLimits(topic=topic, max_age_ms=age, max_bytes=max_bytes, max_messages=max_messages)
         await self._calls.require_level(levels.TRANSACTIONS, "topic limits", timeout)

@@ -45,12 +45,12 @@ def resolve_settings(
     if user:
         if token_file:
             raise ValueError("give either user or token_file")
-    elif token_file is None:
+    elif token_file is None:  # "" means no file, not even the default one
         token_file = _default_token_file(url)
     if token_file:
         return ConnectionSettings(url.endpoints, tls, token_file=token_file)
 
-    if not password and user in ("", url.user):
+    if not password and user in ("", url.user):  # the URL's password belongs only to the URL's user
         password = url.password
     return ConnectionSettings(url.endpoints, tls, user or url.user, password)
 

@@ -8,6 +8,9 @@
 if subscribers crash. A lock keeps one subscriber active at a time, and fences a subscriber that has lost it.
 
 This module registers the subscription and acquires the lock. topics/ordered/ delivers changes while the lock is held.
+
+A *turn* is the time during which one subscriber holds the lock. A *registered* subscription has its keys and options
+stored in the cluster. An unregistered one (with older members, or an unsuitable name) has only an offset and a lock.
 """
 
 import asyncio
@@ -80,9 +83,9 @@ class Subscription:
         self._request = subscription_request(
             name,
             key,
-            keep=True,
+            keep=True,  # leave an existing subscription unchanged
             range_end=range_end,
-            prefix=prefix or not key,
+            prefix=prefix or not key,  # an empty key selects all keys
             topic=topic,
             from_revision=from_revision or None,
             from_time=from_time,
@@ -93,7 +96,9 @@ class Subscription:
         if topic:
             source = self._request.subscription
             try:
-                source.key, source.range_end = key_range(pattern_prefix(source.pattern), None, True, False)
+                source.key, source.range_end = key_range(
+                    pattern_prefix(source.pattern), range_end=None, prefix=True, from_key=False
+                )
             except ValueError as error:
                 raise InvalidOption(str(error)) from None
 
@@ -106,20 +111,20 @@ class Subscription:
         self._session = SubscriptionSession(client, ttl)
         self._loops = LoopGuard()
         self._spans = ConsumerSpans("messaging.destination.subscription.name", name)
-        self._is_left = True
+        self._is_outside_block = True  # before and after the `async with` block
         self._is_registered = False
         self._active: Subscriber | None = None
 
     async def __aenter__(self) -> Self:
-        if not self._is_left:
+        if not self._is_outside_block:
             raise RuntimeError("the subscription has been entered already; call `subscribe` again for a standby")
         await self._register()
         self._session = await SubscriptionSession(self._session.client, self._ttl).__aenter__()
-        self._is_left = False
+        self._is_outside_block = False
         try:
             await self._take_turn()
         except BaseException:
-            await self._leave("")
+            await self._leave(failure="")
             raise
         return self
 
@@ -130,6 +135,7 @@ class Subscription:
         self._spans.close(error)
         await self._leave(failure_of(error))
 
+        # Raise an error of a background commit. After a takeover or an outage, the changes are simply delivered again.
         refusal = self._subscriber.turn.error
         if error is not None or refusal is None:
             return
@@ -137,7 +143,8 @@ class Subscription:
             raise refusal
 
     async def _leave(self, failure: str) -> None:
-        self._is_left = True
+        """Release the lock and the lease. Unless `failure` is empty, the change being handled fails with that text."""
+        self._is_outside_block = True
         try:
             if self._active is not None:
                 await self._active.close(failure)
@@ -154,13 +161,13 @@ class Subscription:
         """Create the subscription unless it exists. Without a topic or keys, a new subscription reads all keys."""
         if not self._has_keys:
             with suppress(NotFound):
-                self._is_registered = await self._open(self._by_name()) is not None
+                self._is_registered = await self._open(self._request_without_keys()) is not None
         if not self._is_registered:
             self._is_registered = await self._open(self._request) is not None
         if self._request.subscription.HasField("retries") and not self._is_registered:
             raise Unimplemented(UNREGISTERED)
 
-    def _by_name(self) -> pb.TaskSetSubscriptionRequest:
+    def _request_without_keys(self) -> pb.TaskSetSubscriptionRequest:
         """Return the request without its keys, so that it can only open a subscription that exists."""
         request = pb.TaskSetSubscriptionRequest()
         request.CopyFrom(self._request)
@@ -176,7 +183,7 @@ class Subscription:
             return None
         try:
             response = await until_admitted(
-                partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, None)
+                partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, timeout=None)
             )
         except Unimplemented:
             return None
@@ -192,9 +199,9 @@ class Subscription:
                 return turn
             except (SessionExpired, NotFound):
                 self._session._check_client()
-                if self._is_left or not await turn.is_lease_lost():
-                    # The wait also fails if the subscription was deleted. In that case `_stored` raises NotFound.
-                    await self._stored()
+                if self._is_outside_block or not await turn.is_lease_lost():
+                    # The wait also fails if the subscription was deleted. This call then raises NotFound.
+                    await self._read_registration()
                     raise
             await self._renew_session()
 
@@ -207,7 +214,7 @@ class Subscription:
                 self._session = await session.__aenter__()
                 break
             await asyncio.sleep(RETRY_SECONDS)
-        if self._is_left:  # another thread or task has left the `async with` block meanwhile
+        if self._is_outside_block:  # another thread or task has left the `async with` block meanwhile
             await session.__aexit__(None, None, None)
 
     async def _take_turn(self) -> None:
@@ -216,20 +223,21 @@ class Subscription:
         is_first = self._active is None
         turn = await self._wait_for_turn()
 
-        source = await self._session.retry(self._stored)
+        registration = await self._session.retry(self._read_registration)
         had_offset = not is_first and self._subscriber.turn.offset != NO_OFFSET
-        if source is not None:
+        if registration is not None:
             request = pb.TaskSetSubscriptionRequest()
             request.CopyFrom(self._request)
-            request.subscription.CopyFrom(source)
+            request.subscription.CopyFrom(registration)
         elif had_offset and turn.offset == NO_OFFSET:
+            # Without a registration, only the missing offset shows a deletion.
             raise NotFound("the subscription has been deleted")
         if turn.offset == NO_OFFSET and request.only_new:
-            await turn.advance((turn.first_revision, END_OF_REVISION))
+            await turn.advance((turn.first_revision, END_OF_REVISION))  # skip all existing changes
         self._active = Subscriber(self._calls, self._tasks, turn, request, is_first=is_first)
         await self._active.open()
 
-    async def _stored(self) -> pb.Subscription | None:
+    async def _read_registration(self) -> pb.Subscription | None:
         """Read the registered subscription. Raises `NotFound` if it has been deleted."""
         if not self._is_registered:
             return None
@@ -252,10 +260,10 @@ class Subscription:
     async def _changes(self) -> AsyncIterator[Change]:
         await self._restart()
         while True:
-            item = self._next_ready() or await self._next()
+            item = self._next_ready() or await self._next()  # wait only if no change is ready
             if item is None:
                 return
-            if isinstance(item, PendingGap):
+            if isinstance(item, PendingGap):  # unread changes have been pruned
                 await item.report()
             else:
                 yield item
@@ -272,7 +280,7 @@ class Subscription:
         """Wait for the next change or gap. Returns None once any thread or task has left the `async with` block."""
         while True:
             item = await self._subscriber.next()
-            if self._is_left:
+            if self._is_outside_block:
                 return None
             if item is not None:
                 break
@@ -280,7 +288,7 @@ class Subscription:
             # This subscriber has lost or released the lock.
             self._raise_error()
             await self._subscriber.close()
-            await self._subscriber.turn.pass_on()
+            await self._subscriber.turn.pass_on()  # raises if another subscriber has taken over
             await self._take_turn()
         if isinstance(item, MessagesPruned):
             return PendingGap(item, self._on_gap, partial(self._subscriber.pass_gap, item))
@@ -340,8 +348,8 @@ class Subscription:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        own = self._subscriber.own(change)
-        if self._subscriber.is_acknowledged(own):
+        delivered = self._subscriber.own(change)
+        if self._subscriber.is_acknowledged(delivered):
             warn(FAILED_TOO_LATE)
-        self._spans.failed(own, error)
-        await self._subscriber.failed(own, error_text(error), is_final=final, delay=wait)
+        self._spans.failed(delivered, error)
+        await self._subscriber.failed(delivered, error_text(error), is_final=final, delay=wait)

@@ -8,6 +8,10 @@
             for event in watch.events(): ...
 
 Threads and forked processes can share one client. Each process opens its own connections.
+
+Each class wraps an asyncio object, its `_target`, which lives on a background event loop. `blocking` wraps a coroutine
+method, and `iterating` an async iterator. `making` (for a plain method) and `finding` (for a coroutine method) also
+wrap the result in a blocking class.
 """
 
 from asyncio import timeout as within
@@ -357,6 +361,7 @@ class SyncElection(_Leased[Election]):
 
 
 def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | None = None, **options: Any) -> GetResult:
+    """Run `Client.get`. For a single key, first try a direct get, which bypasses the background loop."""
     seconds = timeout or client._calls.timeout
     is_single_key = len(args) == 1 and not options
     if is_single_key and client._direct_gets is not None and seconds > 0:
@@ -365,7 +370,8 @@ def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | Non
         if result is not None:
             return result
         # Subtract the time spent on the direct get. Round it, because repeated timeout headers are faster to parse.
-        timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)
+        spent = round(monotonic() - began, 2)
+        timeout = seconds - min(spent, seconds / 2)
     return thread.run(client.get(*args, timeout=timeout, **options))
 
 
@@ -403,7 +409,11 @@ class SyncClient(Blocking[Client], FixedSettings):
         )
         client = make()
         membership = client._membership
-        super().__init__(_prepared(client), lambda: _prepared(make()._following(membership)))
+
+        def make_after_fork() -> Client:
+            return _prepared(make()._following(membership))
+
+        super().__init__(_prepared(client), make_after_fork)
 
     def __enter__(self) -> Self:
         return self
@@ -504,11 +514,11 @@ class SyncClient(Blocking[Client], FixedSettings):
         self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None, timeout: Duration | None = None
     ) -> SyncLock:
         """Return a distributed lock, which a `with` block acquires. The arguments are those of `Client.lock`."""
-        return SyncLock(self._own_target.lock(name, ttl, session=_shared(session), timeout=timeout))
+        return SyncLock(self._own_target.lock(name, ttl, session=_async_session(session), timeout=timeout))
 
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: SyncSession | None = None) -> SyncElection:
         """Return a leader election. The arguments are those of `Client.election`."""
-        return SyncElection(self._own_target.election(name, ttl, session=_shared(session)))
+        return SyncElection(self._own_target.election(name, ttl, session=_async_session(session)))
 
 
 def _prepared(client: Client) -> Client:
@@ -520,5 +530,5 @@ def _prepared(client: Client) -> Client:
     return client
 
 
-def _shared(session: SyncSession | None) -> Session | None:
+def _async_session(session: SyncSession | None) -> Session | None:
     return None if session is None else session._target

@@ -31,7 +31,10 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 
 
 def stores_ids(request: TaskCompleteRequest) -> bool:
-    """Whether the request's result, writes or tasks contain the id of a task that its unique key may prevent."""
+    """Whether the request's result, writes or tasks mention the generated id of a task that has a unique key.
+
+    Such a task is skipped if its key is taken. The cluster must then make the id lead to the task that has the key.
+    """
     ids = [task.id.encode() for task in request.tasks if task.unique_key and not is_chosen(task.id)]
     if not ids:
         return False

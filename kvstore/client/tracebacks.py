@@ -71,9 +71,10 @@ def _most_important(blocks: list[str], summary: str) -> set[int]:
             length += len(blocks[index])
         return length
 
+    # A gap may lie on each side of the summary.
     room = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[summary_index])
-    room -= keep(indexes, ERROR_LENGTH_MAX // 5)
-    keep(reversed(indexes), room)
+    outermost_length = keep(indexes, room=ERROR_LENGTH_MAX // 5)
+    keep(reversed(indexes), room=room - outermost_length)
     return kept
 
 
@@ -82,6 +83,7 @@ def _format(error: BaseException, hidden: tuple[str, ...]) -> tuple[list[str], s
     try:
         traceback = TracebackException.from_exception(error, compact=True)
         _hide_frames(traceback, hidden)
+        # A SyntaxError begins with indented lines that show the source.
         summary = next(line for line in traceback.format_exception_only() if not line.startswith(" "))
         parts = list(traceback.format())
     except BaseException:  # formatting runs the exception's own code

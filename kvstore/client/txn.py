@@ -175,6 +175,7 @@ def ttl(key: Bytes) -> keys_pb2.TimeToLiveRequest:
 
 
 def _ttl_ms(ttl: Duration | None) -> int:
+    """Convert a TTL. In a request, 0 means no TTL, so a TTL of 0 is refused."""
     if ttl is None:
         return 0
     with suppress(InvalidOption):
@@ -282,7 +283,7 @@ def _set_operation(op: rpc_pb2.RequestOp | keys_pb2.KeysOp, operation: Operation
             raise InvalidOption("a task can be submitted only in the `then` of the outermost transaction")
         raise InvalidOption(f"a {type(operation).__name__} is not an operation of a transaction")
     field = getattr(op, _FIELDS[type(operation)])
-    field.SetInParent()
+    field.SetInParent()  # selects this kind of operation even if it is empty
     if field.DESCRIPTOR is operation.DESCRIPTOR:
         field.CopyFrom(operation)
     else:  # each of etcd's messages has the same encoding as its counterpart in the Keys service
@@ -378,24 +379,24 @@ class _Value:
 
 def value(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Value:
     """Compare a key's value. Every comparison is false if the key does not exist."""
-    return _Value(*key_range(key, range_end, prefix, False))
+    return _Value(*key_range(key, range_end, prefix, from_key=False))
 
 
 def version(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
     """Compare a key's version: the number of writes since it was created, or 0 if it does not exist."""
-    return _Number("version", *key_range(key, range_end, prefix, False))
+    return _Number("version", *key_range(key, range_end, prefix, from_key=False))
 
 
 def create_revision(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
     """Compare the revision that created a key, which is 0 if the key does not exist."""
-    return _Number("create_revision", *key_range(key, range_end, prefix, False))
+    return _Number("create_revision", *key_range(key, range_end, prefix, from_key=False))
 
 
 def mod_revision(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
     """Compare the revision that last modified a key, which is 0 if the key does not exist."""
-    return _Number("mod_revision", *key_range(key, range_end, prefix, False))
+    return _Number("mod_revision", *key_range(key, range_end, prefix, from_key=False))
 
 
 def lease(key: Bytes, range_end: Bytes | None = None, *, prefix: bool = False) -> _Number:
     """Compare the id of a key's lease, which is 0 if it has none."""
-    return _Number("lease", *key_range(key, range_end, prefix, False))
+    return _Number("lease", *key_range(key, range_end, prefix, from_key=False))

@@ -151,18 +151,21 @@ class Watch:
     # ---- called by WatchHub ----
 
     def creation(self) -> rpc_pb2.WatchRequest:
+        # The new watch resends a revision that has arrived only in part.
         self._fragments.clear()
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = self.next_revision
-        request.ttls = True
         request.progress_notify = True
-        request.compaction_progress = True
-        request.resumed = self._created.is_set()
+
+        # etcd ignores the next three fields.
+        request.ttls = True  # include TTLs in the events
+        request.compaction_progress = True  # also notify of progress after each compaction
+        request.resumed = self._created.is_set()  # a compaction then matters only if it has removed our events
         return rpc_pb2.WatchRequest(create_request=request)
 
     def created(self, header: rpc_pb2.ResponseHeader) -> None:
-        if self.next_revision == 0:
+        if self.next_revision == 0:  # the program asked to watch from now on
             self.next_revision = header.revision + 1
         self._created.set()
 
@@ -174,7 +177,7 @@ class Watch:
     def received(self, message: rpc_pb2.WatchResponse) -> bool:
         """Buffer a response. Returns False if the buffer is now full: the hub must then stop the watch."""
         self._fragments.extend(message.events)
-        if message.fragment:
+        if message.fragment:  # the rest of the response follows
             return True
         events = tuple(Event.of(event) for event in self._fragments if event.kv.mod_revision >= self.next_revision)
         self._fragments.clear()
@@ -266,7 +269,8 @@ class WatchHub:
             self._fail_all(ClientError(f"watch stream: {error}"))
 
     async def _run(self) -> None:
-        self._fail_all(await self.resumption.run(self._follow, self._dial_timeout))
+        permanent_error = await self.resumption.run(self._follow, self._dial_timeout)
+        self._fail_all(permanent_error)
 
     async def _follow(self, endpoint: Endpoint) -> None:
         """Run all watches on one stream until it ends."""
@@ -290,14 +294,15 @@ class WatchHub:
             self._created(stream, stream.creating.popleft(), message)
         elif message.watch_id == EVERY_WATCH:
             for watch_id, watch in list(stream.by_id.items()):
-                if not watch.received(message):
+                has_room = watch.received(message)
+                if not has_room:
                     stream.cancel(watch_id)
         elif message.watch_id in stream.by_id:
             addressee = stream.by_id[message.watch_id]
             if message.canceled:
                 del stream.by_id[message.watch_id]
                 self._fail(addressee, _cancellation(message))
-            elif not addressee.received(message):
+            elif not addressee.received(message):  # its buffer is full
                 stream.cancel(message.watch_id)
 
     def _created(self, stream: _Stream, watch: Watch, message: rpc_pb2.WatchResponse) -> None:
@@ -308,7 +313,7 @@ class WatchHub:
             stream.by_id[message.watch_id] = watch
             watch.was_permitted = True
             watch.created(message.header)
-        else:
+        else:  # the program has closed the watch meanwhile
             stream.cancel(message.watch_id)
 
     def _check_token(self, watch: Watch, error: KvError) -> None:
@@ -336,7 +341,7 @@ class WatchHub:
 
 
 def _refusal(reason: str) -> KvError:
-    """Parse the reason for a rejected watch, which is a gRPC error as Go formats it."""
+    """Parse the reason for a rejected watch, such as "rpc error: code = PermissionDenied desc = TEXT"."""
     head, _, text = reason.partition(" desc = ")
     name = head.removeprefix("rpc error: code = ")
     codes = {code.go_name: code for code in Code}

@@ -20,18 +20,21 @@ TOKEN_FILE_VARIABLE: Final = "KVSTORE_TOKEN_FILE"
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 
 _SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
-_FILES: Final = ("cacert", "cert", "key")
+_TLS_PARAMETERS: Final = ("cacert", "cert", "key")
 _FORM: Final = "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT"
 _DEFAULT_PORT: Final = 2379
 
+# The comma in "http://a:1,http://b:2", but not the one in "kvstore://a:1,b:2".
 _COMMA_BEFORE_URL: Final = re.compile(r",\s*(?=\w+://|unixs?:/)")
-# A URL that may have several hosts: it has one of our schemes, a login or parameters.
+# A URL that may have several hosts. It has one of our schemes ("kvstore://a,b"), a login ("http://ann:pw@a:1") or
+# parameters ("https://a:1?cacert=ca.pem").
 _CLIENT_URL: Final = re.compile(r"\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", re.IGNORECASE)
-# The "?" before the parameters, as opposed to one in a password.
+# The "?" before the parameters. Unlike a "?" in a password, it is followed by a known parameter, or by no "@".
 _PARAMETERS: Final = re.compile(r"\?(?=(?:cacert|cert|key|token-file)=)|\?(?=[^@]*$)")
-# A password often has characters that should have been percent-encoded, so it extends to the last "@".
+# [SCHEME://][LOGIN@]HOSTS. A password often has characters that should have been percent-encoded, so the login extends
+# to the last "@".
 _URL: Final = re.compile(r"(?:(?P<scheme>[\w+.-]+):/+)?(?:(?P<login>.*)@)?(?P<hosts>[^@]*)", re.DOTALL)
-_HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")
+_HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")  # such as "db.local" or "[::1]:2379"
 
 
 @dataclass
@@ -42,7 +45,7 @@ class ClientUrl:
     user: str = ""
     password: str = field(default="", repr=False)
     token_file: Path | None = None
-    files: dict[str, Path] = field(default_factory=dict)  # by the names in `_FILES`
+    files: dict[str, Path] = field(default_factory=dict)  # by the names in `_TLS_PARAMETERS`
     is_plain: bool = False  # the scheme is kvstore://, which rules out TLS
 
 
@@ -64,7 +67,7 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
             url.endpoints.append(endpoint)  # its first use reports the mistake
         elif _CLIENT_URL.match(endpoint):
             _add_url(url, endpoint.strip())
-        elif "@" in endpoint and not endpoint.startswith("unix"):
+        elif "@" in endpoint and not endpoint.startswith("unix"):  # a login without a scheme
             _add_url(url, endpoint)
         else:
             url.endpoints.append(endpoint)
@@ -86,7 +89,7 @@ def _split(text: str) -> list[str]:
 
 
 def _add_url(url: ClientUrl, text: str) -> None:
-    text, *query = _PARAMETERS.split(text, maxsplit=1)
+    text, *query = _PARAMETERS.split(text, maxsplit=1)  # `query` has one item, or none
     parts = _URL.fullmatch(text)
     if parts is None or parts["scheme"] not in (None, "http", "https", *_SCHEMES):
         raise ValueError(f"a URL must have the form {_FORM}, or begin with kvstores:// for TLS")
@@ -119,18 +122,19 @@ def _add_login(url: ClientUrl, login: str) -> None:
 
 def _add_parameter(url: ClientUrl, scheme: str | None, parameter: str) -> None:
     name, _, path = parameter.partition("=")
-    is_ours = name in (*_FILES, "token-file")
+    is_ours = name in (*_TLS_PARAMETERS, "token-file")
     if not is_ours and scheme not in _SCHEMES:
         return  # such a URL may be shared with other programs, which have parameters of their own
 
-    is_tls_file = name in _FILES and scheme in ("kvstores", "https")
+    is_tls_file = name in _TLS_PARAMETERS and scheme in ("kvstores", "https")
     if path and name == "token-file":
         url.token_file = Path(unquote(path))
     elif path and is_tls_file:
         url.files[name] = Path(unquote(path))
     else:
         raise ValueError(
-            f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}; any URL takes token-file"
+            f"only a kvstores:// URL takes parameters, and these are {', '.join(_TLS_PARAMETERS)}; "
+            "any URL takes token-file"
         )
 
 

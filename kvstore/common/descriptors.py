@@ -44,14 +44,14 @@ class Callers(Enum):
 
 def limit() -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return LIMIT_MAX if soft < 0 else min(soft, LIMIT_MAX)
+    return LIMIT_MAX if soft < 0 else min(soft, LIMIT_MAX)  # a negative limit means unlimited
 
 
 def raise_limit() -> None:
     """Raise the soft limit to the hard limit, as Go programs such as etcd do."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = LIMIT_MAX if hard < 0 else hard
-    for soft in (highest, _MACOS_LIMIT_MAX):
+    for soft in (highest, _MACOS_LIMIT_MAX):  # the second matters only if the first is refused
         if limit() < soft:
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -61,7 +61,7 @@ def ceiling(callers: Callers) -> int:
     """Return the exclusive upper bound on descriptor numbers for connections from this kind of caller."""
     share = _clients_share()
     if _uses_grpcio:
-        share -= share // 3
+        share -= share // 3  # the third that `lend_to_grpcio` gives away
     return share + _reserve() * callers.value // 16
 
 
@@ -86,13 +86,14 @@ def set_store_files(count: int) -> None:
 def store_files_max() -> int:
     """Return how many files RocksDB may keep open. They fit into the descriptors that only storage uses."""
     default = min(max(limit() // 16, _STORE_FILES_RESERVED), _STORE_FILES_DEFAULT_MAX)
-    in_reserve = min(_STORE_FILES_RESERVED, _reserve() * 3 // 8)
+    in_reserve = min(_STORE_FILES_RESERVED, _reserve() * 3 // 8)  # the rest is for peers, metrics and other files
     from_clients = limit() // 2 - _reserve()  # clients keep half of all descriptors
     return min(_store_files or default, in_reserve + from_clients)
 
 
 def _clients_share() -> int:
-    return limit() - _reserve() - max(store_files_max() - _STORE_FILES_RESERVED, 0)
+    extra_store_files = max(store_files_max() - _STORE_FILES_RESERVED, 0)
+    return limit() - _reserve() - extra_store_files
 
 
 def _reserve() -> int:

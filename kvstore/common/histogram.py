@@ -33,6 +33,7 @@ class Histogram:
 
     def observe(self, seconds: float, count: int = 1) -> None:
         """Record `count` operations that each took `seconds`."""
+        # A fast operation skips the search.
         bucket = 0 if seconds <= self.bounds[0] else bisect_left(self.bounds, seconds)
         self.counts[bucket] += count
         self.total += seconds * count

@@ -58,7 +58,8 @@ class ResponseBudget:
     def admits(self, size: int, unread: int) -> bool:
         """Return whether a response may be queued on a connection whose client has yet to read `unread` bytes.
 
-        One connection may use at most half of the budget, so that one client cannot starve the others.
+        One connection may use at most half of the budget, so that one client cannot starve the others. This may drop
+        stale backlogs to make room, and it counts a refusal.
         """
         if size <= SMALL_BYTES:
             return True
@@ -71,7 +72,7 @@ class ResponseBudget:
         """Return whether `size` more bytes fit, after dropping stale backlogs if that is necessary."""
         could_fit = size <= self.limit
         if could_fit and self.used + size > self.limit:
-            self._drop(self.limit - size, self.clock() - STALE_SECONDS)
+            self._drop_oldest(self.limit - size, self.clock() - STALE_SECONDS)
         return self.used + size <= self.limit
 
     def enforce_ceiling(self) -> None:
@@ -81,14 +82,15 @@ class ResponseBudget:
         """
         ceiling = self.limit + self.limit // 2
         if self.used > ceiling:
-            self._drop(ceiling, self.clock())
+            self._drop_oldest(ceiling, self.clock())
 
     def make_room(self, size: int) -> None:
         """Drop backlogs of any age until `size` more bytes fit or none is left."""
-        self._drop(self.limit - size, self.clock())
+        self._drop_oldest(self.limit - size, self.clock())
 
-    def _drop(self, target: int, queued_before: float) -> None:
-        while self.used > target and self.backlogs:
+    def _drop_oldest(self, used_max: int, queued_before: float) -> None:
+        """Drop backlogs, oldest first, until at most `used_max` bytes are used or only newer backlogs are left."""
+        while self.used > used_max and self.backlogs:
             oldest = next(iter(self.backlogs))
             if self.backlogs[oldest] > queued_before:
                 return
@@ -120,7 +122,7 @@ class Reservation:
     def add(self, size: int) -> None:
         """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if they do not fit."""
         total = self.size + size
-        if size > 0 and total > 2 * SMALL_BYTES:
+        if size > 0 and total > 2 * SMALL_BYTES:  # a small response is never refused
             fits = total <= self._budget.limit and self._budget.has_room(size)
             if not fits:
                 raise self._budget.refusal(total)
@@ -151,11 +153,11 @@ class Backlog:
         if self._abort is None or not size:
             return
         budget = self._budget
-        if not self.size:
+        if not self.size:  # it was empty
             budget.backlogs[self] = budget.clock()
         self.size += size
         budget.used += size
-        if not self.size:
+        if not self.size:  # it is empty now
             del budget.backlogs[self]
 
     def hold(self, size: int) -> None:
@@ -163,7 +165,7 @@ class Backlog:
 
         To make room, this drops the requests that have stalled longest.
         """
-        self.add(-self.size)
+        self.add(-self.size)  # emptying the backlog first makes it the newest one afterwards
         if size and self._abort is not None:
             self._budget.make_room(size)
             self.add(size)

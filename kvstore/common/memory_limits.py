@@ -10,9 +10,11 @@ from pathlib import Path
 def usable_bytes(root: Path = Path("/")) -> int:
     """Return the lowest of the physical memory, the resource limits and the cgroup limits of this process."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
+    for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS):
+        soft_limit, _ = resource.getrlimit(kind)
+        limits.append(soft_limit)
     limits += [limit for limit, _ in _cgroup_limits(root)]
-    return min(limit for limit in limits if limit > 0)
+    return min(limit for limit in limits if limit > 0)  # an unlimited resource has a negative limit
 
 
 def available_bytes(root: Path = Path("/")) -> int:
@@ -36,7 +38,7 @@ def available_bytes(root: Path = Path("/")) -> int:
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, Path]]:
     """Yield the memory limit and the folder of each cgroup that contains this process and has a limit."""
     for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
+        _, controllers, path = line.split(":", 2)  # such as "0::/app.slice" or "4:memory:/docker/1f2e"
         if not controllers:  # cgroup v2
             mount = root / "sys/fs/cgroup"
             file_name = "memory.max"
@@ -49,7 +51,7 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, Path]]:
         own_group = Path(path.lstrip("/"))
         for group in (own_group, *own_group.parents):
             text = _read(mount / group / file_name)
-            if text.isdecimal():
+            if text.isdecimal():  # "max" means no limit
                 yield int(text), mount / group
 
 

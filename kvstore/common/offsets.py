@@ -13,7 +13,7 @@ from kvstore.common.reserved import SUBSCRIPTION_KEYS
 Offset = tuple[int, int]  # a revision, and the position of a change within it
 
 END_OF_REVISION: Final = 2**32 - 1  # higher than the position of any change in a revision
-_OFFSET: Final = re.compile(rb"\s*(\d{1,18})\s+(\d{1,10})\s*")
+_OFFSET: Final = re.compile(rb"\s*(\d{1,18})\s+(\d{1,10})\s*")  # such as b"1234 0"
 
 
 def offset_key(name: str) -> bytes:

@@ -11,8 +11,9 @@ from typing import Final
 from kvstore.common.memory_limits import available_bytes
 from kvstore.errors import Code, KvError
 
-DISK_RESERVE_BYTES: Final = 64 << 20  # room for what the member writes while the work runs
-MEMORY_RESERVE_BYTES: Final = 64 << 20
+_MIB: Final = 1 << 20
+DISK_RESERVE_BYTES: Final = 64 * _MIB  # room for what the member writes while the work runs
+MEMORY_RESERVE_BYTES: Final = 64 * _MIB
 
 
 def free_disk_bytes(path: Path) -> int:
@@ -44,11 +45,11 @@ def _refusal(lacking: str, needed: int, reserve: int, free: int, where: str, rem
     return KvError(
         Code.RESOURCE_EXHAUSTED,
         f"etcdserver: not enough {lacking}: it needs {_mib(needed + reserve)} MiB, including a reserve of "
-        f"{_mib(reserve)} MiB, and {free >> 20} MiB are free{where}; "
+        f"{_mib(reserve)} MiB, and {free // _MIB} MiB are free{where}; "
         f"free up {_mib(needed + reserve - free)} MiB, or {remedy}",
     )
 
 
 def _mib(size: int) -> int:
     """Convert bytes to MiB, rounding up so that error messages never understate what is needed."""
-    return -(-size >> 20)
+    return (size + _MIB - 1) // _MIB

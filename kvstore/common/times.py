@@ -13,25 +13,50 @@ from typing import Final
 
 from kvstore.common.durations import parse_duration
 
-_AGO: Final = re.compile(r"((?:\d+ ?(?:s|m|h|d|w|(?:second|minute|min|hour|day|week)s?) ?)+)ago")
-_UNIT_WORD: Final = re.compile(r"([smhdw])[a-z]*")
-_DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+# Such as "2h ago" or "1 day 30 min ago". All patterns apply to lower-case text with single spaces.
+_AGO: Final = re.compile(r"(?P<duration>(?:\d+ ?(?:s|m|h|d|w|(?:second|minute|min|hour|day|week)s?) ?)+)ago")
+_UNIT_WORD: Final = re.compile(r"([smhdw])[a-z]*")  # a unit such as "hours", and its first letter
+_REVISION: Final = re.compile(r"rev(?:ision)? ?(?P<number>[0-9]+)")  # such as "rev1234" or "revision 1234"
+_UNIX_TIME: Final = re.compile(r"@([0-9]+)(?:\.([0-9]+))?")  # such as "@1797616800.25"
+_WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _TIME: Final = re.compile(
     r"""
-    # A day, and what separates it from the time
-    (?: (?P<day> [a-z]+day | \d{4}[-/.]\d\d?[-/.]\d\d? | \d\d?[-/.]\d\d?[-/.]\d{4} | \d{8} | \d{4}-?w\d\d-?\d )
-        (?: ,?\ (?:at\ )? | [t_](?=\d) | (?=z$|utc$) | $ ) )?
-    # A time of day, whose parts are all separated by the same mark
-    (?: (?P<hour>\d\d?)
-        (?: (?P<mark> [:.] | -(?=\d\d-\d\d(?:\.\d+)?z) | (?<=\d\d) ) (?P<minute>\d\d)
-            (?: (?P=mark) (?P<second>\d\d) (?: [.,](?P<fraction>\d+) )? )? )?
-        (?: \ ?(?P<half>[ap]m)\b )? )?
-    # A zone
+    # An optional day
+    (?:
+        (?P<day>
+            [a-z]+day                       # today, yesterday, tuesday
+          | \d{4}[-/.]\d\d?[-/.]\d\d?       # 2026-12-18
+          | \d\d?[-/.]\d\d?[-/.]\d{4}       # 18.12.2026, 12/18/2026
+          | \d{8}                           # 20261218
+          | \d{4}-?w\d\d-?\d                # 2026-w51-5, an ISO week date
+        )
+        (?:
+            ,?\ (?:at\ )?                   # then " ", ", " or " at "
+          | [t_](?=\d)                      # or the "t" of 2026-12-18t18:00
+          | (?=z$|utc$)                     # or only a zone, as in 2026-12-18z
+          | $
+        )
+    )?
+    # An optional time of day, with the same separator between all its parts
+    (?:
+        (?P<hour>\d\d?)
+        (?:
+            (?P<separator>
+                [:.]                        # 18:30, 18.30
+              | -(?=\d\d-\d\d(?:\.\d+)?z)   # 18-30-00z; without the "z", a hyphen begins an offset
+              | (?<=\d\d)                   # 1830
+            )
+            (?P<minute>\d\d)
+            (?: (?P=separator) (?P<second>\d\d) (?: [.,](?P<fraction>\d+) )? )?
+        )?
+        (?: \ ?(?P<am_pm>[ap]m)\b )?
+    )?
+    # An optional zone: z, cest, europe/berlin, +01:00, utc-5
     \ ?(?P<zone> z | [a-z]{3,5} | [a-z]+/[a-z0-9_/+-]+ | (?:utc|gmt)?[+-][\d:]+ )?
     """,
     re.VERBOSE | re.ASCII,
 )
-_OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])(0?\d|1[0-4])(?::?([0-5]\d))?")
+_OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])(0?\d|1[0-4])(?::?([0-5]\d))?")  # such as "+01:00" or "utc-5"
 # Hours east of UTC. An ambiguous abbreviation, such as CST or IST, is accepted only if it names the local zone.
 _ZONES: Final = {
     "wet": 0,
@@ -53,7 +78,7 @@ _ZONES: Final = {
 }
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIX_SECONDS_MIN: Final = 1_577_836_800  # the start of 2020; a smaller number is a revision
-_AHEAD: Final = timedelta(minutes=1)  # tolerated clock skew
+_CLOCK_SKEW_MAX: Final = timedelta(minutes=1)  # a time may be this far in the future
 
 EXAMPLES: Final = '1234 (a revision), "2026-12-18 18:00", "yesterday 18:00 UTC", "tuesday 9:30" or "2h ago"'
 
@@ -68,62 +93,65 @@ def parse_point(text: str, now: datetime) -> int | datetime:
     Raises ValueError if the text is invalid, is ambiguous or lies in the future.
     """
     try:
-        point = _point(" ".join(text.lower().split()), now)
+        point = _parse_revision_or_time(" ".join(text.lower().split()), now)
     except _Ambiguous as error:
         raise ValueError(f"{text!r} {error}") from None
     except (ValueError, OverflowError):
         raise ValueError(f"{text!r} is not a revision or a time; use {EXAMPLES}") from None
-    if isinstance(point, datetime) and point > now + _AHEAD:
+    if isinstance(point, datetime) and point > now + _CLOCK_SKEW_MAX:
         raise ValueError(f"{text!r} is in the future: {shown(point)}")
     return point
 
 
-def _point(words: str, now: datetime) -> int | datetime:
+def _parse_revision_or_time(words: str, now: datetime) -> int | datetime:
     if words.isascii() and words.isdecimal():
-        return _number(int(words), now)
-    if revision := re.fullmatch(r"rev(?:ision)? ?([0-9]+)", words):
-        return int(revision[1])
-    if unix := re.fullmatch(r"@([0-9]+)(?:\.([0-9]+))?", words):
+        return _parse_number(int(words), now)
+    if revision := _REVISION.fullmatch(words):
+        return int(revision["number"])
+    if unix := _UNIX_TIME.fullmatch(words):
         seconds, fraction = unix.groups()
         since_epoch = timedelta(seconds=int(seconds), microseconds=_microseconds(fraction))
         return (_EPOCH + since_epoch).astimezone()
     if words == "now":
         return now
     if ago := _AGO.fullmatch(words):
-        duration = _UNIT_WORD.sub(r"\1", ago[1]).replace(" ", "")  # "2 hours 5 min" becomes "2h5m"
+        duration = _UNIT_WORD.sub(r"\1", ago["duration"]).replace(" ", "")  # "2 hours 5 min" becomes "2h5m"
         return now - timedelta(seconds=parse_duration(duration))
 
     parts = _TIME.fullmatch(words)
-    if parts is None or not any(parts.group("day", "mark", "half")):
+    if parts is None:
         raise ValueError(words)
-    return _time(parts, now)
+    is_clearly_time = parts["day"] or parts["separator"] or parts["am_pm"]  # unlike "18 utc"
+    if not is_clearly_time:
+        raise ValueError(words)
+    return _parse_datetime(parts, now)
 
 
-def _number(number: int, now: datetime) -> int | datetime:
+def _parse_number(number: int, now: datetime) -> int | datetime:
     """Decide whether a number is a revision or a Unix time.
 
-    A time in nanoseconds, as in JSON output, is unambiguous, because no revision gets that large.
+    A time in milliseconds, microseconds or nanoseconds is unambiguous, because no revision gets that large.
     """
     latest = (now + timedelta(days=366)).timestamp()
     if _UNIX_SECONDS_MIN <= number <= latest:
         raise _Ambiguous(f"could be a Unix time or a revision; write @{number} or rev{number}")
-    for per_second in (10**3, 10**6, 10**9):
-        if _UNIX_SECONDS_MIN <= number // per_second <= latest:
-            return (_EPOCH + timedelta(microseconds=number * 10**6 // per_second)).astimezone()
+    for units_per_second in (10**3, 10**6, 10**9):
+        if _UNIX_SECONDS_MIN <= number // units_per_second <= latest:
+            return (_EPOCH + timedelta(microseconds=number * 10**6 // units_per_second)).astimezone()
     return number
 
 
-def _time(parts: re.Match[str], now: datetime) -> datetime:
+def _parse_datetime(parts: re.Match[str], now: datetime) -> datetime:
     zone_name = parts["zone"] or ""
-    zone = _zone(zone_name)
+    zone = _parse_zone(zone_name)  # None is the local zone, as for `astimezone`
     wall = _wall_time(parts, now.astimezone(zone).replace(tzinfo=None))
 
-    moments = _moments(wall, zone, is_date_only=not parts["hour"])
+    moments = _moments_showing(wall, zone, is_date_only=not parts["hour"])
     if not moments:
         raise _Ambiguous("does not exist, because the clocks were set forward then; give the time in UTC")
 
     names_local_zone = zone_name and zone is None
-    if names_local_zone:
+    if names_local_zone:  # an abbreviation such as "cest" must be the one that applied at that time
         local = moments[0]
         moments = [moment for moment in moments if _abbreviation(moment) == zone_name]
         if not moments:
@@ -138,14 +166,15 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
 def _wall_time(parts: re.Match[str], wall_now: datetime) -> datetime:
     """Return the date and the time of day, without a zone."""
     day = parts["day"] or "today"
-    wall = datetime.combine(_date(day, wall_now.date()), _clock(parts))
-    if day in _DAYS and wall > wall_now + _AHEAD:
+    wall = datetime.combine(_parse_date(day, wall_now.date()), _parse_time_of_day(parts))
+    if day in _WEEKDAYS and wall > wall_now + _CLOCK_SKEW_MAX:
         wall -= timedelta(weeks=1)  # that time has not come yet today, so use the same weekday last week
     return wall
 
 
-def _moments(wall: datetime, zone: tzinfo | None, *, is_date_only: bool) -> list[datetime]:
+def _moments_showing(wall: datetime, zone: tzinfo | None, *, is_date_only: bool) -> list[datetime]:
     """Return when the zone's clocks showed `wall`. Around a daylight saving change, that may be twice or never."""
+    # `fold` selects the offset from before (0) or after (1) a change of the clocks.
     timestamps = {wall.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1)}
     candidates = [datetime.fromtimestamp(timestamp, UTC).astimezone(zone) for timestamp in sorted(timestamps)]
     moments = [moment for moment in candidates if moment.replace(tzinfo=None) == wall]
@@ -155,43 +184,45 @@ def _moments(wall: datetime, zone: tzinfo | None, *, is_date_only: bool) -> list
     # A date alone means the day's start, even if the clocks change at midnight.
     if moments:
         return [moments[0]]
-    return [candidates[-1]]
+    return [candidates[-1]]  # midnight was skipped, so the day began when the clocks jumped
 
 
-def _date(day: str, today: date) -> date:
-    if day in _DAYS:
-        return today - timedelta(days=(today.weekday() - _DAYS.index(day)) % 7)
+def _parse_date(day: str, today: date) -> date:
+    if day in _WEEKDAYS:
+        return today - timedelta(days=(today.weekday() - _WEEKDAYS.index(day)) % 7)
     if day == "today":
         return today
     if day == "yesterday":
         return today - timedelta(days=1)
-    if "w" in day or day.isdecimal():
+    if "w" in day or day.isdecimal():  # 2026-w51-5 or 20261218
         return date.fromisoformat(day.upper())
-    return _numeric_date(day)
+    return _parse_numeric_date(day)
 
 
-def _numeric_date(day: str) -> date:
+def _parse_numeric_date(day: str) -> date:
     """Parse three numbers, whose order must be evident."""
     first, second, third = map(int, re.split(r"[-/.]", day))
-    if day[:4].isdecimal():
-        return date(first, second, third)
+    is_year_first = day[:4].isdecimal()
+    if is_year_first:
+        return date(year=first, month=second, day=third)
     is_day_first = "." in day or first > 12
     if is_day_first or first == second:
-        return date(third, second, first)
+        return date(year=third, month=second, day=first)
     if second > 12:
-        return date(third, first, second)
+        return date(year=third, month=first, day=second)
     raise _Ambiguous(f"is ambiguous; write {date(third, first, second)} or {date(third, second, first)}")
 
 
-def _clock(parts: re.Match[str]) -> time:
+def _parse_time_of_day(parts: re.Match[str]) -> time:
     hour, minute, second = (int(parts[name] or 0) for name in ("hour", "minute", "second"))
-    if parts["half"]:
+    if parts["am_pm"]:
         if not 1 <= hour <= 12:
             raise ValueError(hour)
         hour %= 12
-        if parts["half"] == "pm":
+        if parts["am_pm"] == "pm":
             hour += 12
-    elif parts["mark"] == "." and not parts["day"]:
+    elif parts["separator"] == "." and not parts["day"]:
+        # "18.12" may also be a day and a month, in either order. The smaller number would have to be a valid month.
         could_be_date = 1 <= min(hour, minute) <= 12 and minute <= 31
         if could_be_date:
             raise _Ambiguous("could be a date or a time of day; write a date as 2026-12-18 and a time as 18:00")
@@ -199,12 +230,13 @@ def _clock(parts: re.Match[str]) -> time:
 
 
 def _microseconds(fraction: str | None) -> int:
+    """Convert the digits after a decimal point: "25" is 250,000 microseconds."""
     if not fraction:
         return 0
     return int(fraction.ljust(6, "0")[:6])
 
 
-def _zone(name: str) -> tzinfo | None:
+def _parse_zone(name: str) -> tzinfo | None:
     """Return the zone with this name. Return None for local time: no name, or an abbreviation of the local zone."""
     if offset := _OFFSET.fullmatch(name):
         sign, hours, minutes = offset.groups(default="0")

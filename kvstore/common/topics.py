@@ -15,12 +15,18 @@ from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
 
 NAME_BYTES_MAX: Final = 128
 UNREAD_MAX: Final = 10_000  # the count of a subscription's unread changes stops here
-_NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")
-_PATTERN: Final = re.compile(r"[^/:\[\]\x00-\x20\x7f]+")
+_NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")  # no spaces, control characters or /:*?[]
+_PATTERN: Final = re.compile(r"[^/:\[\]\x00-\x20\x7f]+")  # the same, but * and ? are allowed
 # Matches the wildcards of NATS, MQTT, AMQP and SQL, shell braces, and the special characters of regular expressions.
-_FOREIGN: Final = re.compile(r"(?:^|(?<=[._*-]))[>#+%](?=$|[._-])|[>%]$|\{.*,.*\}|^\^|\$$|\\|\|")
+_FOREIGN_WILDCARD: Final = re.compile(
+    r"(?:^|(?<=[._*-]))[>#+%](?=$|[._-])"  # a whole segment, as in orders.+.paid
+    r"|[>%]$"  # orders%
+    r"|\{.*,.*\}"  # orders.{new,paid}
+    r"|^\^|\$$"  # ^orders or orders$
+    r"|\\|\|"  # a backslash or a vertical bar
+)
 _WITH_HEADERS: Final = b"\0{"
-_NUMBERED: Final = re.compile(rb"(.*/)\d{16}", re.DOTALL)
+_STREAM_EVENT: Final = re.compile(rb"(?P<stream>.*/)\d{16}", re.DOTALL)  # such as b"cart/7/0000000000000012"
 
 
 def check_name(topic: str) -> None:
@@ -42,9 +48,9 @@ def pattern_prefix(pattern: str) -> bytes:
     """Return the prefix of the store keys of all topics that match a name or pattern. Raises ValueError."""
     if not _PATTERN.fullmatch(pattern) or len(pattern.encode()) > NAME_BYTES_MAX:
         raise ValueError(f"not a topic name or a pattern with * and ?: {pattern[:NAME_BYTES_MAX]!r}")
-    start = re.split(r"[*?]", pattern)[0]
-    prefix = TOPIC_KEYS + start.encode()
-    if start == pattern:  # there is no wildcard
+    before_wildcard = re.split(r"[*?]", pattern)[0]
+    prefix = TOPIC_KEYS + before_wildcard.encode()
+    if before_wildcard == pattern:  # there is no wildcard
         prefix += b"/"
     return prefix
 
@@ -54,7 +60,7 @@ def foreign_syntax(pattern: str) -> str:
 
     Those characters are legal in topic names, so callers still accept the pattern if a topic has exactly that name.
     """
-    match = _FOREIGN.search(pattern)
+    match = _FOREIGN_WILDCARD.search(pattern)
     if match is None:
         return ""
     return (
@@ -99,6 +105,7 @@ def is_reclaim(user: str, request_id: str) -> bool:
 
 def encode(value: bytes, headers: Mapping[str, str]) -> bytes:
     """Return the value under which a message with these headers is stored."""
+    # A message that itself begins like headers gets empty headers in front, so that `decode` does not misread it.
     if not headers and not value.startswith(_WITH_HEADERS):
         return value
     return b"\0%b\n%b" % (json.dumps(dict(headers), separators=(",", ":")).encode(), value)
@@ -108,7 +115,7 @@ def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
     """Return the message and its headers. Bytes that only resemble headers are part of the message."""
     if not value.startswith(_WITH_HEADERS):
         return value, {}
-    head, line_feed, body = value[1:].partition(b"\n")
+    head, line_feed, body = value[1:].partition(b"\n")  # skips the NUL
     if not line_feed:
         return value, {}
 
@@ -132,5 +139,5 @@ def order_of(key: bytes) -> bytes:
         _, message_key = topic_and_key
         if not message_key:
             return b""
-    numbered = _NUMBERED.fullmatch(key)
-    return numbered[1] if numbered else key
+    event = _STREAM_EVENT.fullmatch(key)
+    return event["stream"] if event else key

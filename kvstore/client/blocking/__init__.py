@@ -46,7 +46,7 @@ class _Handover(Generic[R]):
 
     __slots__ = ("_call", "_task", "ended", "error", "has_ended", "result")
 
-    result: R
+    result: R  # set only if the coroutine has succeeded
 
     def __init__(self, call: Coroutine[Any, Any, R]) -> None:
         self._call = call
@@ -100,6 +100,8 @@ class LoopThread:
             raise RuntimeError(
                 "a blocking call would deadlock the client's own event loop; use the asyncio client there"
             )
+        # At exit, the loop's thread is parked (blocked on purpose). A destructor that still makes a call must let it
+        # run.
         if self._parking.parked_by == threading.get_ident():
             with self._parking.lifted():
                 return self.run(call)
@@ -108,7 +110,7 @@ class LoopThread:
         handover = _Handover(call)
         try:
             loop.call_soon_threadsafe(handover.start, loop, context=caller_context())
-            handover.ended.acquire()
+            handover.ended.acquire()  # waits for the coroutine
         except BaseException:
             # If the coroutine has finished, this thread may already hold the `ended` lock, and acquiring it again would
             # deadlock. So wait only for an unfinished coroutine.
@@ -156,8 +158,8 @@ class _Process:
 
     lock = threading.RLock()
     thread: LoopThread | None = None
-    forks = 0
-    inherited: Final[list[object]] = []
+    forks = 0  # higher in a child than in its parent
+    inherited: Final[list[object]] = []  # the parent's objects, which must never be garbage-collected here
 
     @classmethod
     def forked(cls) -> None:
@@ -197,6 +199,7 @@ class Blocking(Generic[A_co]):
 
     @property
     def _is_inherited(self) -> bool:
+        """Whether the wrapped object was created by a parent process, before a fork."""
         return self._forks != _Process.forks
 
     def _reach(self) -> tuple[LoopThread, A_co]:
@@ -240,7 +243,8 @@ class BlockingContext(Blocking[C_co]):
         try:
             thread.run(enter())
         except BaseException as error:
-            # A task's time limit interrupts a thread only after its wait, when it has just got the lock, for example.
+            # The time limit of a task can interrupt this thread just after `enter` has succeeded. The `with` statement
+            # would then never call `__exit__`, and a distributed lock, for example, would stay held.
             if is_entered:
                 self.__exit__(type(error), error, error.__traceback__)
             raise
@@ -315,17 +319,17 @@ def finding(
     return call
 
 
-def _wraps(method: Callable[..., Any], returned: Any = None) -> Callable[[F], F]:
+def _wraps(method: Callable[..., Any], return_type: Any = None) -> Callable[[F], F]:
     """Copy the name, signature and docstring of `method` to the decorated function."""
 
-    def named(function: F) -> F:
+    def decorate(function: F) -> F:
         wraps(method)(function)
-        if returned is not None:
-            function.__signature__ = signature(method).replace(return_annotation=returned)  # type: ignore[attr-defined]
+        if return_type is not None:
+            function.__signature__ = signature(method).replace(return_annotation=return_type)  # type: ignore[attr-defined]
         function.__doc__ = (method.__doc__ or "").replace("async with", "with").replace("async for", "for")
         return function
 
-    return named
+    return decorate
 
 
 def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
@@ -353,6 +357,8 @@ def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
 
 @dataclass(frozen=True, slots=True)
 class _End:
+    """The last item in the queue of `iterate`, with the error that ended the iteration, if any."""
+
     error: Exception | None
 
 

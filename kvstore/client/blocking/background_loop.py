@@ -25,7 +25,7 @@ class _LastingExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         try:
             return super().submit(function, *args, **kwargs)
-        except RuntimeError:
+        except RuntimeError:  # the pool has been shut down
             future = Future[R]()
         try:
             future.set_result(function(*args, **kwargs))
@@ -55,11 +55,14 @@ class _GreenLoop(asyncio.SelectorEventLoop):
         self._program_loop: asyncio.AbstractEventLoop | None = None  # the running loop of another greenlet
 
     def _without_running_loop(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Wrap a function that switches greenlets, so that the other greenlets see their own running loop, or none."""
+
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             asyncio._set_running_loop(self._program_loop)
             try:
                 result = function(*args, **kwargs)
-                if os.getpid() != self._process:  # a greenlet survives a fork, and would use the parent's connections
+                # A greenlet survives a fork, and would use the parent's connections. So in a child, block it forever.
+                if os.getpid() != self._process:
                     threading.Event().wait()
                 return result
             finally:

@@ -39,7 +39,7 @@ class DirectGets:
         self._lock = threading.Lock()
         self._endpoint: Endpoint | None = None
         self._connection: Any = None  # a DirectConnection to that endpoint
-        self._gets = 0
+        self._gets = 0  # the consecutive gets that had no direct connection
         self._last_get_at = 0.0
         self._paused_until = 0.0
 
@@ -68,6 +68,7 @@ class DirectGets:
         return GetResult.of(RangeResponse.FromString(response))
 
     def _call(self, thread: LoopThread, request: bytes, timeout: float, wait_seconds: float) -> bytes | None:
+        """Send the get on the direct connection, which is opened once gets are frequent. Returns None without one."""
         now = time.monotonic()
         endpoint = self._pool.preferred
         was_idle = now > self._last_get_at + IDLE_SECONDS
@@ -89,7 +90,9 @@ class DirectGets:
         credentials = self._pool.credentials
         if credentials is not None and credentials.token:
             headers.insert(0, ("token", credentials.token))
-        headers.append(MAY_FAIL_OVER)  # a refusal makes the gets go through the loop for a while
+        # This header lets an unhealthy member refuse the get. Gets then go through the loop, which chooses another
+        # member.
+        headers.append(MAY_FAIL_OVER)
         response: bytes = self._connection.call(request, headers, timeout, wait_seconds)
         return response
 
@@ -101,14 +104,18 @@ class DirectGets:
 
 
 def _is_network_error(error: BaseException, is_early: bool) -> bool:
+    """Tell a failure of the connection from an exception that a signal handler of the program has raised.
+
+    is_early: the error came long before the socket's timeout was due, so it cannot be that timeout.
+    """
     if isinstance(error, TimeoutError) and not error.errno:
-        return not is_early  # long before the socket's timeout, it must come from a signal handler of the program
+        return not is_early
     return isinstance(error, OSError)
 
 
 def _open(endpoint: Endpoint) -> Any:
     if has_greenlets() or not endpoint.is_ready:
         return None
-    if not hasattr(endpoint.channel, "open_direct"):  # the channel is not native
+    if not hasattr(endpoint.channel, "open_direct"):  # grpcio's channels lack it
         return None
     return endpoint.channel.open_direct(_RANGE)

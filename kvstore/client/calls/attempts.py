@@ -3,8 +3,10 @@
 - A call has one deadline for all its attempts.
 - Any call moves to another member while no connection has accepted it, and waits as long as a rate limit demands.
 - A `Call` is also retried if a member returns Unavailable or does not respond. That is safe for reads.
-- A prompt call does not wait for a slow member, but also sends the request to the next member (hedge.py).
-  Any other call that is safe to repeat does so once there is evidence that its member hangs (hangs.py).
+- To *hedge* is to send the request to a second member while the first is still busy with it (hedge.py). A *prompt*
+  call, which a healthy member serves at once, is hedged as soon as it is slow. Any other call that is safe to repeat
+  is hedged only if probes show that its member hangs (hangs.py).
+- An unhealthy member may *divert* a call: it refuses the call, which moves on without a backoff (diversions.py).
 - A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
 """
 
@@ -52,6 +54,7 @@ _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 _OUTCOME_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
+# These errors have one of those codes, but also say nothing about an earlier attempt.
 _NOT_OUTCOMES: Final = frozenset(
     {table.AUTH_FAILED, table.AUTH_OLD_REVISION, table.USER_EMPTY, table.NOT_SUPPORTED_FOR_LEARNER, KEY_OUT_OF_TIME}
 )
@@ -73,8 +76,8 @@ class FirstAttempt(Generic[R]):
     since: float  # the loop's time when it was sent
     is_hedged: bool
     key: str  # the attempt's idempotency key, or ""
-    cluster_id: int
-    has_user: bool
+    cluster_id: int  # the cluster that got the attempt
+    has_user: bool  # whether the attempt carried a login token
 
 
 def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
@@ -111,7 +114,7 @@ class Call(Generic[Q, R]):
     is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
     shares_time = True  # an attempt that is safe to repeat leaves half of the remaining time for the next member
     poll_seconds = POLL_SECONDS  # how often a slow attempt checks whether it can be hedged
-    probe_seconds = 0.0  # the least time between the probes for a hang meanwhile
+    probe_seconds = 0.0  # while an attempt is slow, the minimum time between two probes of its member
 
     def __init__(
         self,
@@ -129,7 +132,7 @@ class Call(Generic[Q, R]):
         self._loop = asyncio.get_running_loop()
         self._connected_at = self._loop.time()  # `dial_timeout` counts from this time
         self._deadline = self._connected_at + self._timeout
-        self._busy = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
+        self._pending_at = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
         self._hedges = 0
         self._diversions = Diversions(pool)
 
@@ -139,7 +142,8 @@ class Call(Generic[Q, R]):
         if len(pool.endpoints) > 1:
             hedges_max = HEDGES_MAX
             may_hedge = True
-        elif pool.preferred.balancer.has_hung_member():  # the attempt is a pair already, and a read may be large
+        elif pool.preferred.balancer.has_hung_member():
+            # Each attempt is already sent twice (`_send_pair`), so add no further copies of a read that may be large.
             hedges_max = balancer.HEDGES_MAX
             may_hedge = cls.is_prompt or issubclass(cls, Write)
         else:
@@ -153,7 +157,7 @@ class Call(Generic[Q, R]):
     async def run(self, first_attempt: FirstAttempt[R] | None = None) -> R:
         """Make attempts until one has an outcome or the deadline has passed."""
         while True:
-            endpoint = self._pool.pick(self._busy) if first_attempt is None else first_attempt.endpoint
+            endpoint = self._pool.pick(self._pending_at) if first_attempt is None else first_attempt.endpoint
             try:
                 if first_attempt is not None:
                     return await self._resume(first_attempt)
@@ -168,9 +172,10 @@ class Call(Generic[Q, R]):
                 first_attempt = None
                 self._note_failure(error, endpoint)
                 if not await self._back_off(error, endpoint):
-                    raise self._final(error) from None
+                    raise self._error_to_raise(error) from None
 
     def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:
+        """Avoid an endpoint that cannot serve the call, and restart `dial_timeout` if the connection itself works."""
         if isinstance(error, Unavailable) or is_wrong_member(error, self._pool):
             self._pool.failed(endpoint)
 
@@ -182,60 +187,63 @@ class Call(Generic[Q, R]):
 
     async def _back_off(self, error: ClientError, endpoint: Endpoint) -> bool:
         """Wait until the next attempt is due. Returns False if there is to be none."""
-        is_diverted = await self._diversions.follow(error, endpoint, self._left / 4)
+        # After a diversion, spend at most a quarter of the remaining time on connecting to a healthier member.
+        is_diverted = await self._diversions.follow(error, endpoint, self._seconds_left / 4)
         wait: float | None = 0.0
         if not is_diverted or self._pool.is_closed:
             wait = self._wait_after(error, endpoint)
         if wait is None:
             return False
 
-        left = self._left
-        await asyncio.sleep(min(wait, left))
-        return wait < left and self._left > 0  # uvloop's timers may fire a little early
+        seconds_left = self._seconds_left
+        await asyncio.sleep(min(wait, seconds_left))
+        return wait < seconds_left and self._seconds_left > 0  # uvloop's timers may fire a little early
 
     @property
-    def _left(self) -> float:
+    def _seconds_left(self) -> float:
         """The seconds until the deadline."""
         return max(0.0, self._deadline - self._loop.time())
 
-    def _share(self, seconds: float) -> float:
+    def _time_for_member(self, seconds: float) -> float:
         """Return the part of `seconds` to spend on one member: half if there are other members to try, or else all."""
         return seconds / 2 if len(self._pool.endpoints) > 1 else seconds
 
     async def _connect(self, endpoint: Endpoint) -> None:
-        left = self._left
-        login_seconds = left
-        if len(self._pool.endpoints) > 1:  # a login that hangs must not use up half of a long timeout
-            elapsed = self._timeout - left
-            login_seconds = min(left / 2, LOGIN_SECONDS / 2 + elapsed)
-        await endpoint.connect(self._share(min(self._dial_timeout, left)), login_seconds)
+        seconds_left = self._seconds_left
+        login_seconds = seconds_left
+        if len(self._pool.endpoints) > 1:
+            # A login that hangs must not use up half of a long timeout. Later logins get longer, in case all are slow.
+            elapsed = self._timeout - seconds_left
+            login_seconds = min(seconds_left / 2, LOGIN_SECONDS / 2 + elapsed)
+        await endpoint.connect(self._time_for_member(min(self._dial_timeout, seconds_left)), login_seconds)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if not self.is_idempotent:
-            return self._send(endpoint, self._left)
+            return self._send(endpoint, self._seconds_left)
         return self._send_hedged(endpoint)
 
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
+        """Go on waiting for an attempt that was sent before this object existed. The deadline counts from then."""
         self._connected_at = first_attempt.since
         self._deadline = first_attempt.since + self._timeout
         if first_attempt.is_hedged:
             return self._send_hedged(first_attempt.endpoint, first_attempt)
-        return self._send(first_attempt.endpoint, self._left, first_attempt)
+        return self._send(first_attempt.endpoint, self._seconds_left, first_attempt)
 
     async def _send(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None = None) -> R:
         try:
             response = await self._start(endpoint, seconds, first_attempt)
         except rpc_error() as failure:
-            raise self._convert(failure, endpoint) from None
+            raise self._on_rpc_error(failure, endpoint) from None
         self._pool.succeeded(endpoint)
-        if endpoint.balancer.samples_left:
+        if endpoint.balancer.samples_left:  # the first responses show whether the endpoint is a load balancer
             endpoint.balancer.sample(response)
         return response
 
     async def _send_hedged(self, endpoint: Endpoint, first_attempt: FirstAttempt[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
         hedge_seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
-        attempt_seconds = self._share(self._left) if self.shares_time else self._left
+        attempt_seconds = self._time_for_member(self._seconds_left) if self.shares_time else self._seconds_left
         if hedge_seconds is None:
             return await self._send(endpoint, attempt_seconds, first_attempt)
 
@@ -244,13 +252,14 @@ class Call(Generic[Q, R]):
         try:
             response = await self._send(endpoint, attempt_seconds, first_attempt)
         except BaseException as error:
-            is_interrupted = hedge.stop_waiting()
-            if hedge.task is None:
+            # A hedge that gets the call's outcome first cancels this wait.
+            has_hedge_won = hedge.stop_waiting()
+            if hedge.task is None:  # no second attempt has begun
                 raise
-            is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
-            if not (is_interrupted or is_unsettled):
+            may_hedge_succeed = isinstance(error, ClientError) and not self.is_outcome(error)
+            if not (has_hedge_won or may_hedge_succeed):
                 raise
-            self._busy -= {endpoint}
+            self._pending_at -= {endpoint}
             return cast(R, await hedge.task)
         else:
             hedge.stop_waiting()
@@ -262,7 +271,7 @@ class Call(Generic[Q, R]):
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
         """Continue the call in a new task, or return None if a second attempt would not help now."""
         is_only_endpoint = len(self._pool.endpoints) == 1
-        free_endpoints = len(self._pool.endpoints) - len(self._busy) - 1
+        free_endpoints = len(self._pool.endpoints) - len(self._pending_at) - 1  # `slow` is not free either
         if not is_only_endpoint and free_endpoints <= 0:
             return None
 
@@ -271,7 +280,7 @@ class Call(Generic[Q, R]):
             return None
 
         self._hedges += 1
-        self._busy |= {slow}
+        self._pending_at |= {slow}
         self._pool.failed(slow)
         self._abandon(slow)
         return asyncio.create_task(self.run())
@@ -280,7 +289,7 @@ class Call(Generic[Q, R]):
         """Return whether the error is the final result of the call, and not just the failure of one attempt."""
         if not isinstance(error, ClientError):
             return True
-        if error.reason_code == Reason.APPLIED:
+        if error.reason_code == Reason.APPLIED:  # the write was applied, and only its response was dropped
             return True
         # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
         if error.reason_code == Reason.DELETE_TOO_LARGE:
@@ -292,6 +301,7 @@ class Call(Generic[Q, R]):
         return KvError(error.code, error.message) not in _NOT_OUTCOMES
 
     def _start(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None) -> Awaitable[R]:
+        """Send the request, unless `first_attempt` has sent it. If its token is refused, log in and send it again."""
         response = None if first_attempt is None else first_attempt.response
         if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
@@ -324,16 +334,18 @@ class Call(Generic[Q, R]):
         try:
             return await balancer.first_success(pair)
         except rpc_error() as failure:
-            if statuses.count(error_of(failure)) < len(pair):  # this failure says nothing about the other copy
+            have_both_failed_alike = statuses.count(error_of(failure)) == len(pair)
+            if not have_both_failed_alike:  # the other copy may have been applied
                 self._abandon(endpoint)
             raise
 
     @property
     def _is_repeatable(self) -> bool:
+        """Whether the request may be sent twice. In `KeyedWrite`, an idempotency key also allows that."""
         return self.is_idempotent
 
     def _abandon(self, endpoint: Endpoint) -> None:
-        """Note that the call may end without the response to one of its attempts."""
+        """Note that the call may end without the response to one of its attempts. Only a write needs to know."""
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         return self._method(endpoint)(self._request, timeout=seconds, metadata=self._headers())
@@ -344,25 +356,26 @@ class Call(Generic[Q, R]):
             return [*(headers or ()), MAY_FAIL_OVER]
         return headers
 
-    def _convert(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
+    def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint.url, mutation=False)
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
         """Return the seconds until the next attempt, or None if the error ends the call."""
-        left = self._left
+        seconds_left = self._seconds_left
         if isinstance(error, RateLimited):
-            on_rate_limit.get()()
+            notify_caller = on_rate_limit.get()
+            notify_caller()
             wait = error.retry_after
-            if wait >= left:
+            if wait >= seconds_left:
                 return None
             # Jitter may use at most half of the time that remains after the required wait.
-            return min(with_jitter(wait), (wait + left) / 2)
+            return min(with_jitter(wait), (wait + seconds_left) / 2)
 
-        if not left or self._pool.is_closed:
+        if not seconds_left or self._pool.is_closed:
             return None
         if not self._may_retry(error):
             return None
-        return self._pool.wait_seconds(self._busy)
+        return self._pool.wait_seconds(self._pending_at)
 
     def _may_retry(self, error: ClientError) -> bool:
         if isinstance(error, LoginTimeout):  # the login had only a part of the call's time
@@ -371,7 +384,7 @@ class Call(Generic[Q, R]):
             return self._loop.time() < self._connected_at + self._dial_timeout
         return isinstance(error, Unavailable) or is_wrong_member(error, self._pool)
 
-    def _final(self, error: ClientError) -> ClientError:
+    def _error_to_raise(self, error: ClientError) -> ClientError:
         """Return the error to raise to the caller, given the error of the last attempt."""
         return error
 
@@ -397,28 +410,29 @@ class Write(Call[Q, R]):
     """A write. If it fails, the error's `outcome_unknown` is True if any of its attempts may have been applied."""
 
     is_idempotent = False
-    _doubt: ClientError | None = None  # the error of the last attempt that may have been applied
+    _uncertain_failure: ClientError | None = None  # the error of the last attempt that may have been applied
 
-    def _convert(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
+    def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
+        """Convert an attempt's failure, and remember it if the attempt may have been applied."""
         error = to_client_error(failure, endpoint.url, mutation=True)
         if self.is_idempotent and not isinstance(error, Unavailable | ResponseDropped):
             error.outcome_unknown = False
         if error.outcome_unknown:
-            self._doubt = error
+            self._uncertain_failure = error
         return error
 
     def _abandon(self, endpoint: Endpoint) -> None:
-        self._doubt = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
+        self._uncertain_failure = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
 
     def _may_retry(self, error: ClientError) -> bool:
         if error.outcome_unknown and not self.is_idempotent:
             return False
         return super()._may_retry(error)
 
-    def _final(self, error: ClientError) -> ClientError:
-        if self._doubt is None or error.outcome_unknown:
+    def _error_to_raise(self, error: ClientError) -> ClientError:
+        if self._uncertain_failure is None or error.outcome_unknown:
             return error
         if isinstance(error, Unavailable):  # Unavailable would wrongly suggest that nothing was sent
-            return self._doubt
+            return self._uncertain_failure
         error.outcome_unknown = True
         return error

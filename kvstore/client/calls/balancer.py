@@ -58,14 +58,18 @@ class Balancer:
         return True
 
     def probe(self, interval: float = 0.0) -> None:
+        """Send concurrent queries in the background, to reveal a load balancer and a hung member behind it."""
         if self.may_be_present:
-            self._detector.probe([self._take_sample] * PROBES, [], interval)
+            self._detector.probe(suspects=[self._take_sample] * PROBES, witnesses=[], interval=interval)
 
     async def _take_sample(self) -> None:
         self.sample(await self._query())
 
     async def send_query(self, send: Callable[[], Awaitable[T]]) -> T:
-        """Send a query that precedes a call and has no hedges of its own, such as a login."""
+        """Send a query that precedes a call, such as a login.
+
+        If a member hangs, send copies of the query and take the first response.
+        """
         first = asyncio.ensure_future(send())
         try:
             if self.has_hung_member():
@@ -75,6 +79,8 @@ class Balancer:
                 if first.done():
                     return first.result()
                 if self.has_hung_member():
+                    # Other requests have been sent since `first`, so only a whole new pair is sure to reach two
+                    # members.
                     return await first_success([first, send(), send()])
                 self.probe()
         finally:
@@ -87,8 +93,9 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
     try:
         done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
         if all(attempt.exception() for attempt in done):
-            # After a diversion, the other copy is the one at a healthy member.
-            seconds = None if any(map(_is_diverted, done)) else PAIR_SECONDS
+            # If an unhealthy member has refused one copy, the other is at a healthy member, so wait for it without a
+            # limit.
+            seconds = None if any(_is_diverted(attempt) for attempt in done) else PAIR_SECONDS
             done, _ = await asyncio.wait(attempts, timeout=seconds)
 
         for attempt in done:

@@ -23,6 +23,7 @@ from kvstore.pb.rpc_pb2_grpc import AuthStub
 LOG_IN_AGAIN: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION, USER_EMPTY)
 TOKEN_FILE_SECONDS: Final = 1.0  # how long a token is used before its file is read again
 TOKEN_BYTES_MAX: Final = 16 << 10
+_TOKEN: Final = re.compile(rb"[!-~]+")  # printable ASCII without spaces, such as a JWT
 
 Hedged = Callable[[Callable[[], Awaitable[str]]], Awaitable[str]]  # sends a login once or several times
 
@@ -55,11 +56,12 @@ class Credentials:
         if self.is_done:
             return
         async with asyncio.timeout(timeout), self._locks[channel]:
-            if not self.is_done:
+            if not self.is_done:  # another call may have logged in while this one waited for the lock
                 self._token = await hedged(lambda: self._authenticate(channel, timeout))
                 self.is_done = True
 
     async def _authenticate(self, channel: Any, timeout: float) -> str:
+        """Return a new token, or "" if the cluster has authentication off."""
         stub: Any = AuthStub(channel)
         request = AuthenticateRequest(name=self._user, password=self._password)
         try:
@@ -82,7 +84,7 @@ class TokenFile(Credentials):
     """A token of an OpenID Connect issuer, in a file that another program replaces before the token expires."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__("", "")
+        super().__init__(user="", password="")
         self._path = path.absolute()
         self._read_at = 0.0
 
@@ -102,19 +104,23 @@ class TokenFile(Credentials):
         self.is_done = True
 
     def _read(self) -> str:
-        """Return why the file is unusable, or "". The last token then stays, since the file may be being replaced."""
+        """Load the token from the file. Returns "" on success, or else why the file is unusable.
+
+        After a failure, the previous token stays in use, because another program may just be replacing the file.
+        """
         self._read_at = time.monotonic()
         try:
             with self._path.open("rb") as file:
                 content = file.read(TOKEN_BYTES_MAX + 1)
         except OSError as error:
             return f"cannot be read: {error.strerror}"
-        if len(content) > TOKEN_BYTES_MAX or not re.fullmatch(rb"[!-~]+", content.strip()):
+        if len(content) > TOKEN_BYTES_MAX or not _TOKEN.fullmatch(content.strip()):
             return f"must hold one token of at most {TOKEN_BYTES_MAX} bytes"
         self._token = content.strip().decode()
         return ""
 
     def refused(self, error: KvError) -> bool:
+        # The refusals of such a token have many texts, and each is a reason to read the file again.
         return super().refused(INVALID_AUTH_TOKEN if error.code is Code.UNAUTHENTICATED else error)
 
 

@@ -1,4 +1,4 @@
-"""Diversions: a member that is not fit refuses a call or a stream, so that the client tries another member.
+"""Diversions: an unfit member (slow, stalled or leaderless) refuses a request, so that the client tries another.
 
 The client asks for that with a header. If it reaches no fit member, it omits the header for a while. A slow member then
 serves the client, and a member without a leader lets it wait.
@@ -30,6 +30,7 @@ class Diversions:
 
     @property
     def are_wanted(self) -> bool:
+        """Whether the next attempt should carry the header `MAY_FAIL_OVER`."""
         return self._count < DIVERSIONS_MAX and self._pool.wants_diversion
 
     async def follow(self, error: ClientError, endpoint: Endpoint, seconds: float = math.inf) -> bool:
@@ -39,7 +40,7 @@ class Diversions:
         self._count += 1
         successor = await self._connected_successor(endpoint, min(seconds, CONNECT_SECONDS))
         if successor is None or self._count >= DIVERSIONS_MAX:
-            self._count = DIVERSIONS_MAX
+            self._count = DIVERSIONS_MAX  # ask for no further diversion
             self._pool.stay_with(endpoint)
         else:
             self._pool.prefer(successor)

@@ -2,6 +2,8 @@
 
 A request is passed to a channel only after the channel has connected. This makes write failover safe: if the channel
 never became READY, the request was never sent. After that, only a response reveals the outcome.
+
+A channel is either *native* (kvstore's own gRPC client) or one of grpcio.
 """
 
 import asyncio
@@ -49,7 +51,7 @@ class Endpoint:
         self.failures = 0  # consecutive failures
         self.failing_since = 0.0  # the loop's time of the first of those
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
-        self.batches_from = 0.0  # the event loop's time until which puts are sent alone, after a batch was refused
+        self.batches_from = 0.0  # after a refused batch, the loop time from which puts may be batched again
         self.detector = HangDetector()
         self.balancer = Balancer(self.query, self.detector)
         self._make_channel = make_channel
@@ -130,7 +132,7 @@ class Endpoint:
     @property
     def is_open(self) -> bool:
         """Like `is_connected`, but it does not make the channel."""
-        return "channel" in self.__dict__ and self.is_connected
+        return "channel" in self.__dict__ and self.is_connected  # `cached_property` stores the channel there
 
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
         """Connect and log in for a call of the program, and tell the pool's hooks. Raises as `open` does."""
@@ -211,7 +213,11 @@ class Endpoint:
             await self.channel.wait_for_state_change(state)
 
     async def _refusal(self, state: str) -> NotConnected:
-        """A channel reports why it is failing only in the error of a call, which it does not send."""
+        """Return an error that says why the channel cannot connect.
+
+        A channel reveals the cause only in the error of a call. So make a harmless call, which fails without being
+        sent.
+        """
         if state == "TRANSIENT_FAILURE":
             try:
                 await self.maintenance.Status(StatusRequest(), timeout=REFUSAL_SECONDS)
@@ -221,8 +227,8 @@ class Endpoint:
         return NotConnected(f"cannot connect to {self.url}")
 
     async def close(self) -> None:
-        if "channel" in self.__dict__:
-            await self.channel.close(None)
+        if "channel" in self.__dict__:  # the channel has been made
+            await self.channel.close(None)  # no grace period
 
 
 def _now() -> float:

@@ -21,6 +21,7 @@ BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
 QUOTA_RETRY_SECONDS: Final = 2.0
 BACKOFF_SHARE: Final = 0.1  # a backoff prolongs an outage by at most this share
+FAILURES_MAX: Final = 16  # the count of failures is an exponent, so it must not grow forever
 STAY_SECONDS: Final = 10.0  # how long the client remembers that it reaches no fit member
 
 
@@ -40,8 +41,8 @@ class EndpointPool:
         self._by_url = {url: self._new_endpoint(url) for url in urls}
         self.endpoints = list(self._by_url.values())
         self.given = list(self._by_url)  # the URLs that the program has configured
-        self._preferred = 0
-        self._stays_until = 0.0
+        self._preferred = 0  # the index of the endpoint that is tried first
+        self._stays_until = 0.0  # until this loop time, the client accepts an unhealthy member; 0 if it never had to
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     def _new_endpoint(self, url: str) -> Endpoint:
@@ -130,11 +131,12 @@ class EndpointPool:
 
     @property
     def wants_diversion(self) -> bool:
+        """Whether requests should ask an unhealthy member to refuse them, so that they move to another member."""
         return not self._stays_until or self._stays_until < _now()
 
     def stay_with(self, unfit: Endpoint) -> None:
         """Use a member that is not fit for a while, since no better one was reached."""
-        if not unfit.balancer.is_present:
+        if not unfit.balancer.is_present:  # behind a load balancer, the next request may reach a better member
             self._stays_until = _now() + STAY_SECONDS
         self.prefer(unfit)
 
@@ -145,7 +147,7 @@ class EndpointPool:
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         preferred = self.endpoints[self._preferred]
-        if not (preferred.retry_at or avoid):
+        if preferred.retry_at == 0 and not avoid:  # the common case, which needs no clock
             return preferred
         now = _now()
         candidates = self.in_turn(avoid)
@@ -173,8 +175,8 @@ class EndpointPool:
         # Concurrent calls fail together, so the number of failures says little about the length of the outage.
         outage_limit = BACKOFF_SECONDS_MIN + BACKOFF_SHARE * (_now() - endpoint.failing_since)
         backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, outage_limit, BACKOFF_SECONDS_MAX)
-        endpoint.balancer.samples_left = SAMPLES
-        endpoint.failures = min(endpoint.failures + 1, 16)
+        endpoint.balancer.samples_left = SAMPLES  # check again whether the endpoint is a load balancer
+        endpoint.failures = min(endpoint.failures + 1, FAILURES_MAX)
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
 
@@ -195,7 +197,8 @@ class EndpointPool:
             if pid == os.getpid():
                 asyncio.run_coroutine_threadsafe(_close(endpoints), loop)
 
-        weakref.finalize(self, close).atexit = False
+        finalizer = weakref.finalize(self, close)
+        finalizer.atexit = False
 
 
 async def _close(endpoints: dict[str, Endpoint]) -> None:

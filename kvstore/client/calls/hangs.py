@@ -1,6 +1,6 @@
-"""Tells a member that hangs from a call that takes long, and from a cluster that is slow as a whole.
+"""Detects a member that hangs, as opposed to a call that takes long or a cluster that is slow as a whole.
 
-A second copy of a request helps only in the first case, and adds to the load in the others. So it needs evidence: of
+A second copy of a request helps only if a member hangs, and otherwise adds load. So a copy needs evidence: of
 several concurrent queries that need a quorum, one gets a quick response and another gets none.
 """
 
@@ -27,16 +27,19 @@ class HangDetector:
         self._hangs_until = 0.0
         self._rounds: set[asyncio.Task[None]] = set()
         self._probed_at = -math.inf
-        self._spent_until = -math.inf  # the time by which the past rounds would have been due at the mean rate
+        # A rate limit: each round moves this time ahead by ROUND_SECONDS, and it may be BURST_ROUNDS ahead of the
+        # clock.
+        self._spent_until = -math.inf
 
     @property
     def hangs(self) -> bool:
         return self._hangs_until > 0 and _now() < self._hangs_until
 
     def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
-        """Begin a round in the background, unless the last has begun less than `interval` ago.
+        """Begin a round in the background, unless the last began less than `interval` ago or rounds are too frequent.
 
-        Any of the queries may be the quick one, but only the silence of a suspect counts.
+        suspects: queries to the endpoint that may hang.
+        witnesses: queries to other endpoints, which can only show that the cluster works.
         """
         now = _now()
         is_due = now >= self._probed_at + max(interval, PROBE_SECONDS)
@@ -60,11 +63,12 @@ class HangDetector:
             async with asyncio.timeout(PROBE_SECONDS):
                 await has_response.wait()
         except TimeoutError:
-            return
+            return  # no response is quick, so the whole cluster is slow
         else:
             seconds = max(PROBE_SECONDS, FACTOR * (_now() - began))
-            _, silent = await asyncio.wait(queries[: len(suspects)], timeout=seconds)
-            if silent:
+            suspect_queries = queries[: len(suspects)]
+            _, unanswered = await asyncio.wait(suspect_queries, timeout=seconds)
+            if unanswered:
                 self._hangs_until = _now() + MEMORY_SECONDS
         finally:
             for query in queries:

@@ -24,7 +24,7 @@ POLL_SECONDS: Final = 0.1  # polling interval while no other member can take an 
 def slow_seconds(timeout: float) -> float:
     """Return the number of seconds after which an attempt counts as slow, given the call's timeout."""
     share = timeout / ATTEMPTS_MIN
-    return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
+    return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS  # faster than `min`, and most calls need it
 
 
 class Hedged(Protocol):
@@ -44,27 +44,28 @@ class Hedge:
     def __init__(
         self, call: Hedged, endpoint: Endpoint, loop: asyncio.AbstractEventLoop, timers: Deadlines, start_at: float
     ) -> None:
-        self.task: asyncio.Task[Any] | None = None
+        self.task: asyncio.Task[Any] | None = None  # the second attempt, once it has begun
         self._is_waiting = True  # the caller still awaits the slow attempt
         self._has_interrupted = False
         caller = asyncio.current_task(loop)
         assert caller is not None
         self._caller = caller
-        self._cancelling = caller.cancelling()
+        self._earlier_cancellations = caller.cancelling()
         self._call = call
         self._endpoint = endpoint
         self._timers = timers
-        self._grain = timers.add(self, start_at)
+        self._timer_key = timers.add(self, start_at)
 
     def expire(self) -> None:
         """Start the second attempt, or try again later. The timers call this when the delay is over."""
         self.task = self._call.start_hedge(self._endpoint)
         if self.task is None:
-            self._grain = self._timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
+            self._timer_key = self._timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
         else:
             self.task.add_done_callback(self._done)
 
     def _done(self, task: "asyncio.Task[Any]") -> None:
+        """If the second attempt has settled the call, cancel the caller's wait for the slow attempt."""
         error = None if task.cancelled() else task.exception()
         if not self._is_waiting:
             return
@@ -75,5 +76,10 @@ class Hedge:
     def stop_waiting(self) -> bool:
         """Stop the timer once the slow attempt has ended. Returns True if only this hedge has cancelled the caller."""
         self._is_waiting = False
-        self._timers.remove(self, self._grain)
-        return self._has_interrupted and self._caller.uncancel() <= self._cancelling
+        self._timers.remove(self, self._timer_key)
+        if not self._has_interrupted:
+            return False
+
+        # Withdraw this hedge's cancellation, as `asyncio.timeout` does. Any other new one must reach the caller.
+        cancellations = self._caller.uncancel()
+        return cancellations <= self._earlier_cancellations

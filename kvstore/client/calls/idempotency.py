@@ -23,8 +23,8 @@ REFRESH_SECONDS: Final = 60.0
 RANDOM_DIGITS: Final = 20
 # The alphabet of generated keys. These characters have long Huffman codes, so HTTP/2 sends the key uncompressed.
 # Decompressing the key would make a put 10% more expensive for the member.
-_DIGITS: Final = b"!()?+|#>$[]~^}<{" * 16
-_SUFFIXES: Final = _DIGITS[:16].decode()
+_ALPHABET: Final = "!()?+|#>$[]~^}<{"
+_BYTE_TO_DIGIT: Final = _ALPHABET.encode() * 16  # a table of 256 entries for `bytes.translate`
 
 
 class Limits(NamedTuple):
@@ -34,7 +34,7 @@ class Limits(NamedTuple):
     request_bytes: int
 
 
-NO_LIMITS: Final = Limits(0, 0)
+NO_LIMITS: Final = Limits(txn_ops=0, request_bytes=0)
 
 
 class _Forks:
@@ -63,9 +63,9 @@ class KeySource:
         self._log_time_offset = 0.0  # seconds by which the cluster's log time is ahead of the monotonic clock
         self._fresh_until = float("-inf")
         self._prefix = ""  # the timestamp and random digits that the latest keys share
-        self._prefix_ms = 0
-        self._prefix_forks = 0
-        self._used = len(_SUFFIXES)
+        self._prefix_ms = 0  # the log time in that prefix
+        self._prefix_forks = 0  # the count of forks when that prefix was drawn
+        self._keys_with_prefix = len(_ALPHABET)
 
     def is_fresh(self) -> bool:
         return time.monotonic() < self._fresh_until
@@ -81,13 +81,14 @@ class KeySource:
             features = await endpoint.balancer.send_query(query)
         except rpc_error() as failure:
             error = to_client_error(failure, endpoint.url, mutation=False)
+            # If a proxy has no route for this query, assume that it never has one, unless the query has worked before.
             is_never_routed = has_no_route(failure) and not self.is_supported
             if isinstance(error, Unavailable | Overloaded) and not is_never_routed:
                 raise error from None
             self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
         else:
             endpoint.balancer.sample(features)
-            self.is_supported = features.retention_ms > 0
+            self.is_supported = features.retention_ms > 0  # the cluster remembers keys for that long
             self.cluster_id = features.header.cluster_id
             self.level = features.level
             self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
@@ -95,17 +96,20 @@ class KeySource:
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 
     def new_key(self) -> str:
-        """Return a new idempotency key. Random digits cost a system call, so they are drawn once per millisecond."""
+        """Return a new idempotency key: a timestamp, random digits, and one digit that counts.
+
+        Random digits cost a system call, so up to 16 keys of the same millisecond share them.
+        """
         log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
         is_outdated = log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count
-        if is_outdated or self._used == len(_SUFFIXES):
-            digits = os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode()
+        if is_outdated or self._keys_with_prefix == len(_ALPHABET):
+            digits = os.urandom(RANDOM_DIGITS).translate(_BYTE_TO_DIGIT).decode()
             self._prefix = timed_key(max(0, log_time_ms), digits)
             self._prefix_ms = log_time_ms
             self._prefix_forks = _Forks.count
-            self._used = 0
-        self._used += 1
-        return self._prefix + _SUFFIXES[self._used - 1]
+            self._keys_with_prefix = 0
+        self._keys_with_prefix += 1
+        return self._prefix + _ALPHABET[self._keys_with_prefix - 1]
 
 
 @functools.cache

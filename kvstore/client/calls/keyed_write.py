@@ -45,7 +45,7 @@ class KeyedWrite(Write[Q, R]):
 
     is_prompt = True
     shares_time = False
-    _query_timeouts = 0
+    _query_timeouts = 0  # how often the query for the support of keys has timed out
 
     def __init__(
         self,
@@ -60,10 +60,11 @@ class KeyedWrite(Write[Q, R]):
         if own_key is not None:
             timeout = min(timeout, OWN_KEY_SECONDS_MAX)
         Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
-        self._keys = keys
+        self._key_source = keys
         self._own_key = own_key
         self._key: str | None = None  # None if the cluster does not support keys
-        self._doubt = None
+        # The error of an earlier attempt that may have been applied. Once it is set, the key must not change.
+        self._uncertain_failure = None
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
         self._has_user = False  # whether the first attempt was authenticated; a retry must be the same
 
@@ -79,26 +80,26 @@ class KeyedWrite(Write[Q, R]):
 
     async def _connect(self, endpoint: Endpoint) -> None:
         if not endpoint.is_connected:
-            self._keys.forget()  # the cluster may have been restored or upgraded meanwhile
+            self._key_source.forget()  # the cluster may have been restored or upgraded meanwhile
         await super()._connect(endpoint)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
-        if self._must_query():
+        if self._must_query_support():
             return self._query_and_attempt(endpoint)
         return self._send_with_key(endpoint)
 
-    def _must_query(self) -> bool:
+    def _must_query_support(self) -> bool:
         """Return whether the member must first confirm that the cluster supports idempotency keys."""
-        if self._doubt is not None:
+        if self._uncertain_failure is not None:
             return not self.is_idempotent  # the cluster may have been downgraded since the first attempt
-        if self._own_key and not self._keys.is_supported:
+        if self._own_key and not self._key_source.is_supported:
             return True  # the cluster may have been upgraded
-        return not self._keys.is_fresh()
+        return not self._key_source.is_fresh()
 
     def _send_with_key(self, endpoint: Endpoint) -> Awaitable[R]:
-        if self._doubt is None:  # no earlier attempt can have been applied, so the key may still change
+        if self._uncertain_failure is None:  # no earlier attempt can have been applied, so the key may still change
             self._key = self._choose_key()
-        elif not (self.is_idempotent or self._keys.is_supported):
+        elif not (self.is_idempotent or self._key_source.is_supported):
             # This member may only be lagging, so the call goes on to the next one.
             raise Unavailable(f"{endpoint.url} does not support idempotency keys")
 
@@ -107,8 +108,8 @@ class KeyedWrite(Write[Q, R]):
         return self._send_hedged(endpoint)
 
     def _choose_key(self) -> str | None:
-        if self._keys.is_supported:
-            return self._own_key or self._keys.new_key()
+        if self._key_source.is_supported:
+            return self._own_key or self._key_source.new_key()
         if self._own_key:
             raise Unimplemented(NOT_SUPPORTED)
         return None
@@ -118,11 +119,11 @@ class KeyedWrite(Write[Q, R]):
 
         The query's timeout doubles each time that it expires, in case all members are slow.
         """
-        seconds = self._share(self._left)
+        seconds = self._time_for_member(self._seconds_left)
         if len(self._pool.endpoints) > 1:
             seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)
         try:
-            await self._keys.refresh(endpoint, seconds)
+            await self._key_source.refresh(endpoint, seconds)
         except DeadlineExceeded:
             self._query_timeouts += 1
             raise
@@ -134,8 +135,8 @@ class KeyedWrite(Write[Q, R]):
 
         credentials = self._pool.credentials
         has_user = credentials is not None and credentials.token != ""
-        if self._doubt is None:
-            self._cluster_id = self._keys.cluster_id
+        if self._uncertain_failure is None:
+            self._cluster_id = self._key_source.cluster_id
             self._has_user = has_user
         elif not self.is_idempotent:
             self._check_retry_is_recognised(has_user)
@@ -145,7 +146,8 @@ class KeyedWrite(Write[Q, R]):
         return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
 
     def _check_retry_is_recognised(self, has_user: bool) -> None:
-        if self._keys.cluster_id != self._cluster_id:
+        """Raise if a retry would count as a new write. Keys are remembered per cluster and per user."""
+        if self._key_source.cluster_id != self._cluster_id:
             reason = "the cluster was replaced"
         elif has_user != self._has_user:
             reason = "authentication was switched"
@@ -154,22 +156,28 @@ class KeyedWrite(Write[Q, R]):
         raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
+        """Return the seconds until the next attempt, or None if the error ends the call.
+
+        A key allows two retries that a plain write cannot make: after an attempt that may have been applied, and after
+        the cluster has rejected the timestamp in a generated key.
+        """
         if self._key is None or isinstance(error, RateLimited):
             return super()._wait_after(error, endpoint)
         status = KvError(error.code, error.message)
-        if self._doubt is not None:
+        if self._uncertain_failure is not None:
             if not self._is_temporary(error, status):
                 return None
         elif status == KEY_OUT_OF_TIME and not self._own_key:
             # The key's timestamp was rejected: the machine was suspended, or the log time jumped. Query the time again.
-            self._keys.forget()
+            self._key_source.forget()
         else:
             return super()._wait_after(error, endpoint)
-        if not self._left or self._pool.is_closed:
+
+        if not self._seconds_left or self._pool.is_closed:
             return None
-        if not isinstance(error, Unavailable):
+        if not isinstance(error, Unavailable):  # after `Unavailable`, the base class has already started the backoff
             self._pool.failed(endpoint)
-        return min(self._pool.wait_seconds(self._busy), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
+        return min(self._pool.wait_seconds(self._pending_at), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
 
     @staticmethod
     def _is_temporary(error: ClientError, status: KvError) -> bool:
@@ -178,7 +186,7 @@ class KeyedWrite(Write[Q, R]):
             return not isinstance(error, NoSpace)
         return status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
 
-    def _final(self, error: ClientError) -> ClientError:
+    def _error_to_raise(self, error: ClientError) -> ClientError:
         if self._key is not None and self.is_outcome(error):
             return error
-        return super()._final(error)
+        return super()._error_to_raise(error)

@@ -28,26 +28,26 @@ class Membership:
     """Polls the list of members. It refers to the pool only weakly, so that a dropped client can be collected."""
 
     def __init__(self, pool: EndpointPool, *, has_tls: bool) -> None:
-        self._pool = weakref.ref(pool)
+        self._pool_ref = weakref.ref(pool)
         self._configured = list(pool.given)
         self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.given)
-        self._cluster_id = 0
+        self._cluster_id = 0  # 0 until the first poll has succeeded
         self._voters: list[str] = []  # their URLs at the last poll
         self._removed: set[str] = set()  # the URLs of former members
-        self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None  # the next poll's timer, or the poll
         self._is_stopped = False
 
     def copy_from(self, other: "Membership") -> None:
         self._cluster_id = other._cluster_id
         self._voters = other._voters
         self._removed = set(other._removed)
-        pool = self._pool()
+        pool = self._pool_ref()
         if pool is not None:
             self._follow(pool)
 
     def wake(self) -> None:
         """Poll soon. The pool calls this whenever the client connects, or tries to."""
-        pool = self._pool()
+        pool = self._pool_ref()
         if self._is_stopped or pool is None:
             return
         if isinstance(self._pending, asyncio.Task):
@@ -70,18 +70,19 @@ class Membership:
             self._pending.cancel()
 
     def _start(self) -> None:
-        pool = self._pool()
+        pool = self._pool_ref()
         if pool is not None:
             self._pending = asyncio.create_task(self._poll(pool))
 
     async def _poll(self, pool: EndpointPool) -> None:
+        """Adopt the list of the first member that responds. While the client is connected, schedule the next poll."""
         try:
             await pool.forget(self._removed)
             for endpoint in self._sources(pool):
                 with suppress(Unavailable, Overloaded, QuotaExceeded):
                     if self._apply(pool, await _members(endpoint)):
                         break
-        except (Unimplemented, ValueError):
+        except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
             self._is_stopped = True
             return
         except ClientError:  # such as a refused login; the program's next connection tries again
@@ -131,6 +132,7 @@ class Membership:
         return members
 
     def _follow(self, pool: EndpointPool) -> None:
+        """Switch the pool to the current voters if a configured or learned endpoint has left the cluster."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
         if self._removed.intersection(self._configured + urls_in_use):
             pool.learn(self._voters, self._removed)

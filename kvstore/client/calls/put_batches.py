@@ -28,6 +28,11 @@ class PutBatch:
     def __init__(
         self, endpoint: Endpoint, timeout: float, wake_seconds: float, headers: Headers, room_bytes: int
     ) -> None:
+        """Schedule the sending.
+
+        wake_seconds: after this long, the batch counts as slow and its puts may also be sent elsewhere.
+        room_bytes: the maximum size of the request.
+        """
         self.endpoint = endpoint
         self.timeout = timeout
         self.room_bytes = room_bytes  # 0 once the batch is full or sent
@@ -39,7 +44,7 @@ class PutBatch:
         self._values: list[bytes] = []
         self._idempotency_keys: list[str] = []
         self._waiters: list[asyncio.Future[None]] = []
-        self._stream: Any = None
+        self._stream: Any = None  # the call, once it is sent; its `code` is None until it has ended
         self._loop.call_soon(self._send)
 
     def add(self, key: bytes, value: bytes, idempotency_key: str, size: int) -> "tuple[int, asyncio.Future[None]]":
@@ -59,9 +64,9 @@ class PutBatch:
         self.room_bytes = 0
         request = PutManyRequest(keys=self._keys, values=self._values, idempotency_keys=self._idempotency_keys)
         rpc: Any = self.endpoint.keys.PutMany
-        self._stream = stream = rpc.begin(request, self.timeout, self._wake_seconds, self._headers, "")
+        self._stream = stream = rpc.begin(request, self.timeout, self._wake_seconds, self._headers, key="")
         stream.waiters = self._waiters
-        if stream.code is not None:
+        if stream.code is not None:  # the call has failed at once
             stream.wake()
 
     def revision(self, position: int) -> int:
@@ -75,11 +80,12 @@ class PutBatch:
         while stream.code is None:
             await stream.waiter()  # a cancellation leaves the stream open, because the other puts need it
 
-        is_refused = stream.code is Code.UNIMPLEMENTED
-        is_unsent = is_refused or stream.session is None
+        is_refused = stream.code is Code.UNIMPLEMENTED  # the server, or a proxy, does not have PutMany
+        is_unsent = is_refused or stream.session is None  # without a session, no connection took the call
         if is_unsent and not self.endpoint.is_connected:
             raise NotConnected(f"no connection to {self.endpoint.url}")
         if is_refused:
+            # Send this put alone, and make no further batches for a while.
             now = self._loop.time()
             self.endpoint.batches_from = now + REFRESH_SECONDS
             metadata = [(IDEMPOTENCY_KEY, self._idempotency_keys[position])]

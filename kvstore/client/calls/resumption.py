@@ -50,9 +50,9 @@ class Resumption:
         self._is_urgent = is_urgent
         self._failed_at: float | None = None  # the first failure since the last message
         self._refused_at: float | None = None  # the first refusal of a token file since the last message
-        self._has_responded = False
+        self._has_ever_worked = False  # this stream or an earlier one has delivered a message
         self._silence = Silence(pool)
-        self._silent = self._endpoint  # the endpoint that is avoided until `_avoids_until`
+        self._avoided_endpoint = self._endpoint
         self._avoids_until = 0.0
         self._diversions = Diversions(pool)
 
@@ -89,15 +89,16 @@ class Resumption:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
         loop = asyncio.get_running_loop()
         endpoint = self._endpoint
-        read_timeout: asyncio.Timeout | None = None
+        read_timeout: asyncio.Timeout | None = None  # set while a read waits; only `poll` makes it expire
         timer: asyncio.TimerHandle
 
         def poll() -> None:
+            """Interrupt the pending read if the stream has been silent for too long."""
             nonlocal timer
             if read_timeout is not None and not read_timeout.expired():
                 is_given_up = self._silence.poll()
                 if is_given_up:
-                    read_timeout.reschedule(0)
+                    read_timeout.reschedule(0)  # a time in the past, so the read raises TimeoutError
             timer = loop.call_later(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, poll)
 
         self._silence.begin()
@@ -128,7 +129,7 @@ class Resumption:
 
     def avoid(self, silent: Endpoint) -> None:
         """Avoid a member for a while, even if the others refuse streams while they replace it as their leader."""
-        self._silent = silent
+        self._avoided_endpoint = silent
         self._avoids_until = asyncio.get_running_loop().time() + OUTAGE_SECONDS
 
     def _avoided(self) -> list[Endpoint]:
@@ -136,18 +137,20 @@ class Resumption:
             return []
         if isinstance(self.last_failure, NotConnected):  # the avoided member may be the only one within reach
             return []
-        return [self._silent]
+        return [self._avoided_endpoint]
 
     def pick(self) -> Endpoint:
+        """Choose the endpoint for the next stream, and remember it."""
         self._endpoint = self._pool.pick(self._avoided())
         return self._endpoint
 
     def succeeded(self) -> None:
+        """Note that the stream has delivered a message, which ends any outage."""
         self._pool.succeeded(self._endpoint)
         self._refused_at = None
-        if self._failed_at is not None or not self._has_responded:
+        if self._failed_at is not None or not self._has_ever_worked:
             self._failed_at = None
-            self._has_responded = True
+            self._has_ever_worked = True
             self._diversions = Diversions(self._pool)
             self.on_outage(None)
 
@@ -155,14 +158,15 @@ class Resumption:
         """Wait until the next stream may be opened. Returns False if that would not help."""
         self.last_failure = error
         now = asyncio.get_running_loop().time()
-        waits_for_quota = self._waits_for_quota or self._has_responded
+        waits_for_quota = self._waits_for_quota or self._has_ever_worked
         if isinstance(error, RateLimited) and not self._is_urgent:
             await asyncio.sleep(with_jitter(error.retry_after))
         elif isinstance(error, QuotaExceeded) and waits_for_quota:
             await wait_for_quota(error)  # the broken stream may still count towards the quota
         elif self._is_temporary(error):
             self._pool.failed(self._endpoint)
-            self._failed_at = self._failed_at or now
+            self._failed_at = self._failed_at or now  # only the first failure counts
+            # If an unhealthy member has asked the client to move to another, skip the backoff.
             if await self._diversions.follow(error, self._endpoint):
                 return True
             if now >= self._failed_at + OUTAGE_SECONDS:
@@ -180,14 +184,19 @@ class Resumption:
         return is_wrong_member(error, self._pool)
 
     def _may_get_better_token(self, error: ClientError, now: float) -> bool:
-        """A login yields a valid token or fails, but a file may hold a token that is refused forever."""
+        """Record that the token was refused, and return whether another attempt is worthwhile.
+
+        A login yields a valid token or fails, but a file may hold a token that is refused forever. So a file gets one
+        more attempt. If the token has merely expired, a stream that has worked reports an outage and waits for a new
+        one.
+        """
         if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
             return True
         if self._refused_at is None:
             self._refused_at = now
             return True
 
-        is_replacement_late = self._has_responded and error.reason_code == Reason.TOKEN_EXPIRED
+        is_replacement_late = self._has_ever_worked and error.reason_code == Reason.TOKEN_EXPIRED
         if not is_replacement_late:
             return False
         self._failed_at = self._failed_at or now

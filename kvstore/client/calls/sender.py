@@ -1,7 +1,8 @@
 """Sends reads, writes and streamed reads to the cluster. attempts.py and keyed_write.py decide when to retry them.
 
-If a native channel is ready, a call's first attempt allocates only a stream and a future. The retry state is created
-only if that attempt fails or is slow.
+There is a fast path for a connected *native* channel (kvstore's own gRPC client, as opposed to grpcio). There, a call's
+first attempt allocates only a stream and a future. The retry state is created only if that attempt fails or is slow.
+To *hedge* a slow attempt is to send its request to a second member as well.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ from kvstore.errors import Code
 from kvstore.pb.peer_pb2 import FeaturesRequest
 from kvstore.pb.rpc_pb2 import PutRequest
 
-_OK: Final = Code.OK
+_OK: Final = Code.OK  # saves an attribute lookup in each call
 
 
 def _takes_fast_path(endpoint: Endpoint, timeout: float) -> bool:
@@ -50,8 +51,8 @@ class Calls:
         self._pool = pool
         self._dial_timeout = dial_timeout
         self._retry_writes = retry_writes
-        self._keys = KeySource()
-        self._puts = 0  # the calls of `put_batched` that are in progress
+        self._keys = KeySource()  # makes idempotency keys, and caches the cluster's feature level and limits
+        self._puts_in_progress = 0  # the calls of `put_batched` that are in progress
         self._batch: PutBatch | None = None
 
     @property
@@ -143,7 +144,9 @@ class Calls:
 
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
-        if self.meets_hung_member():  # only an idempotency key gives both copies of a pair the same response
+        # To get past a hung member, a request is sent twice. Only an idempotency key gives both copies the same
+        # response.
+        if self.meets_hung_member():
             return self.repeat(method, request, timeout)
         return self._call(Write, method, request, timeout, is_idempotent=True)
 
@@ -154,20 +157,20 @@ class Calls:
         a call that begins a little later.
         """
         pool = self._pool
-        keys = self._keys
+        key_source = self._keys
         size = len(key) + len(value) + PUT_OVERHEAD_BYTES
         batch = None
-        if self._puts:
+        if self._puts_in_progress:
             batch = self._batch_for(size, timeout or self.timeout)
 
-        self._puts += 1
+        self._puts_in_progress += 1
         try:
             if batch is None:
                 response = await self.mutate(lambda e: e.kv.Put, PutRequest(key=key, value=value), timeout)
                 return response.header.revision
 
-            idempotency_key = keys.new_key()
-            cluster_id = keys.cluster_id
+            idempotency_key = key_source.new_key()
+            cluster_id = key_source.cluster_id
             has_user = pool.credentials is not None and pool.credentials.token != ""
             position, waiter = batch.add(key, value, idempotency_key, size)
             await waiter
@@ -187,17 +190,17 @@ class Calls:
                 cluster_id=cluster_id,
                 has_user=has_user,
             )
-            call = KeyedWrite(pool, lambda e: e.kv.Put, request, batch.timeout, self._dial_timeout, keys)
+            call = KeyedWrite(pool, lambda e: e.kv.Put, request, batch.timeout, self._dial_timeout, key_source)
             response = await call.run(first_attempt)
             return response.header.revision
         finally:
-            self._puts -= 1
-            if not self._puts:
+            self._puts_in_progress -= 1
+            if not self._puts_in_progress:
                 self._batch = None  # frees its values
 
     def _batch_for(self, size: int, timeout: float) -> PutBatch | None:
         """Return a batch with room for a put of this size, or None if the put must be sent alone."""
-        if size > PUT_BYTES_MAX or trace_headers():
+        if size > PUT_BYTES_MAX or trace_headers():  # a batch cannot carry the trace of each put
             return None
 
         batch = self._batch
@@ -223,6 +226,7 @@ class Calls:
         return asyncio.get_running_loop().time() >= endpoint.batches_from
 
     def _first_headers(self) -> Headers:
+        """Return the headers of a first attempt: the trace context, and whether an unfit member should refuse it."""
         headers = trace_headers()
         if not self._pool.wants_diversion:
             return headers
@@ -245,33 +249,35 @@ class Calls:
     ) -> R:
         """Make a call. If the first attempt fails or is slow, create an instance of `kind` to handle the retries."""
         pool = self._pool
-        keys = self._keys
+        key_source = self._keys
         timeout = timeout or self.timeout
         endpoint = pool.pick()
 
         rpc: Any = None
         if _takes_fast_path(endpoint, timeout):
             rpc = method(endpoint)
-        must_query_features = kind is KeyedWrite and not keys.is_fresh()
+        must_query_features = kind is KeyedWrite and not key_source.is_fresh()
         if must_query_features or not hasattr(rpc, "begin"):  # only native channels have `begin`
             return await self._new_call(kind, method, request, timeout, is_idempotent).run()
 
-        key = ""
-        if kind is KeyedWrite and keys.is_supported:
-            key = keys.new_key()
-        cluster_id = keys.cluster_id
+        idempotency_key = ""
+        if kind is KeyedWrite and key_source.is_supported:
+            idempotency_key = key_source.new_key()
+        cluster_id = key_source.cluster_id
         has_user = pool.credentials is not None and pool.credentials.token != ""
 
         hedge_seconds = None
-        if key or is_idempotent:
+        if idempotency_key or is_idempotent:
             hedge_seconds = kind.hedge_after(pool, timeout)
-        seconds = timeout
+        attempt_seconds = timeout
         if is_idempotent and kind.shares_time and len(pool.endpoints) > 1:
-            seconds /= 2
+            attempt_seconds /= 2  # leaves time for another member
 
-        stream = rpc.begin(request, seconds, hedge_seconds or seconds, self._first_headers(), key)
-        since = stream.deadline - seconds
-        if stream.code is None:
+        # The wait below ends when the attempt has ended, or when it is time to hedge it.
+        wake_seconds = hedge_seconds or attempt_seconds
+        stream = rpc.begin(request, attempt_seconds, wake_seconds, self._first_headers(), idempotency_key)
+        sent_at = stream.deadline - attempt_seconds
+        if stream.code is None:  # the attempt has not ended yet
             try:
                 await stream.waiter()
             except asyncio.CancelledError:
@@ -281,12 +287,14 @@ class Calls:
         if stream.code is _OK:
             pool.succeeded(endpoint)
             response: R = stream.response
-            if endpoint.balancer.samples_left:
+            if endpoint.balancer.samples_left:  # the first responses show whether the endpoint is a load balancer
                 endpoint.balancer.sample(response)
             return response
 
         is_hedged = hedge_seconds is not None
-        first_attempt = FirstAttempt(endpoint, rpc.call_of(stream), since, is_hedged, key, cluster_id, has_user)
+        first_attempt = FirstAttempt(
+            endpoint, rpc.call_of(stream), sent_at, is_hedged, idempotency_key, cluster_id, has_user
+        )
         return await self._new_call(kind, method, request, timeout, is_idempotent).run(first_attempt)
 
     def _new_call(

@@ -24,44 +24,53 @@ class Silence:
 
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
-        self._stretch = 1  # doubles with each timeout, since a large message may need longer on a slow link
-        self._quick_attempts = 0
-        self.begin()
+        self._limit_factor = 1  # doubles with each timeout, since a large message may need longer on a slow link
+        self._quick_attempts = 0  # the streams in a row that were given up early because of a hung member
+
+        # The state of the current stream
+        self._silent_seconds = 0.0
+        self.has_responded = False
+        self._has_heartbeats = False
+        self._has_rare_heartbeats = False  # an older member sends only one every HEARTBEAT_SECONDS
 
     def begin(self) -> None:
         """Begin to time a new stream."""
-        self._seconds = 0.0
+        self._silent_seconds = 0.0
         self.has_responded = False
         self._has_heartbeats = False
         self._has_rare_heartbeats = False
 
     def heard(self, message: Any) -> bool:
         """Take note of a message, and return whether it is a heartbeat."""
-        self._seconds = 0.0
+        self._silent_seconds = 0.0
         self.has_responded = True
         self._quick_attempts = 0
-        if message.ListFields():
+        is_heartbeat = not message.ListFields()
+        if not is_heartbeat:
             return False
-        if self._has_heartbeats:
-            self._stretch = 1
+
+        if self._has_heartbeats:  # the first heartbeat comes at once, so only a later one shows that the link is free
+            self._limit_factor = 1
         self._has_heartbeats = True
-        self._has_rare_heartbeats = not message.ByteSize()  # a frequent heartbeat has an undeclared field
+        # A member marks frequent heartbeats with an undeclared field, which `ListFields` omits but `ByteSize` counts.
+        self._has_rare_heartbeats = not message.ByteSize()
         return True
 
     def poll(self) -> bool:
         """Count a poll without a message, and return whether the stream should be given up."""
-        if self.has_responded and not self._has_heartbeats:
+        if self.has_responded and not self._has_heartbeats:  # this server sends no heartbeats, so silence is normal
             return False
-        self._seconds += POLL_SECONDS
+        self._silent_seconds += POLL_SECONDS
         if self._may_be_at_hung_member():
             self._quick_attempts += 1
             return True
-        if self._seconds < self._stretch * self._limit():
+        if self._silent_seconds < self._limit_factor * self._limit():
             return False
-        self._stretch *= 2
+        self._limit_factor *= 2
         return True
 
     def _may_be_at_hung_member(self) -> bool:
+        """Return whether a load balancer may have given this stream to a hung member, and probe for such a member."""
         if self.has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
             return False
         balancer = self._pool.preferred.balancer
@@ -70,8 +79,9 @@ class Silence:
         return balancer.has_hung_member()
 
     def _limit(self) -> float:
+        """Return the seconds of silence that are allowed."""
         # Finding out whether there is another member takes a moment, so that begins before the limit.
-        is_overdue = not self._has_rare_heartbeats and self._seconds > SILENT_SECONDS / 2
+        is_overdue = not self._has_rare_heartbeats and self._silent_seconds > SILENT_SECONDS / 2
         if is_overdue and self._pool.has_alternative():
             return SILENT_SECONDS
         return MISSED_HEARTBEATS * HEARTBEAT_SECONDS

@@ -1,8 +1,9 @@
 """Decides whether a call was ended by the cluster, or by the network or a proxy.
 
-The latter is always `Unavailable`, whatever code gRPC gives it, so every call and stream treats it as a broken
-connection. A member marks its own errors with a reason code. etcd and older members do not, but their texts are known.
-Any other unknown or internal error interrupts a stream. A single call has a caller to report it to.
+A failure of the network or a proxy is an *interruption*. It becomes `Unavailable`, whatever code gRPC gives it, so that
+every call and stream treats it as a broken connection.
+
+A member marks its own errors with a reason code in the trailers. An error without that code is judged by its text.
 """
 
 import re
@@ -16,8 +17,9 @@ from kvstore.errors import REASON, Code, KvError
 if TYPE_CHECKING:
     from grpc.aio import AioRpcError
 
-# How the texts of etcd and of older members begin, and those of a channel that cannot encode or decode a message.
-_KNOWN: Final = (
+# Errors that have no reason code, and yet are not interruptions.
+_APPLICATION_ERROR_PREFIXES: Final = (
+    # From etcd and older members
     "etcdserver: ",
     "kvstore: ",
     "grpc: ",
@@ -27,28 +29,31 @@ _KNOWN: Final = (
     "membership: ",
     "mutex: ",
     "election: ",
+    # From a channel that cannot encode or decode a message
     "Exception ",
     "received unexpected content-type",
 )
-# What a channel, native or grpcio, reports if a call has got no gRPC status
-_NEVER_SENT: Final = "failed to connect to all addresses"
-_BROKEN: Final = (
+# The texts with which the client's own channel reports that a call has got no gRPC status.
+_NEVER_SENT_PREFIX: Final = "failed to connect to all addresses"
+_BROKEN_STREAM_PREFIXES: Final = (
     "Received RST_STREAM",
     "Stream removed",
     "No status received",
     "server closed the stream without sending trailers",
     "the server ended the call within a message",
 )
-_HTTP_STATUS: Final = "Received http2 header with status: "
-_CAUSE: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(.*)", re.DOTALL)
-# Other statuses below 500, such as 403 and 413, are a proxy's lasting refusals. Traefik has 404 while it starts.
-_TEMPORARY_STATUSES: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.REQUEST_TIMEOUT, 499)
+_HTTP_STATUS_PREFIX: Final = "Received http2 header with status: "  # followed by three digits, such as 502
+# In "...; last error: UNKNOWN: 10.0.0.1:2379: Connection refused", the cause is "Connection refused".
+_CONNECT_FAILURE: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(?P<cause>.*)", re.DOTALL)
+_CLIENT_CLOSED_REQUEST: Final = 499  # an HTTP status that only proxies use
+# The statuses below 500 that are worth a retry, unlike 403 or 413. Traefik responds with 404 while it starts.
+_TEMPORARY_HTTP_STATUSES: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.REQUEST_TIMEOUT, _CLIENT_CLOSED_REQUEST)
 
 
 def rpc_error() -> "type[AioRpcError]":
     """Return `AioRpcError` for an `except` clause, without importing grpc, which takes longer than most calls.
 
-    Until a channel has imported grpc, there can be no such error, and the result matches nothing.
+    Until a channel has imported grpc, there can be no such error, and the result is `()`, which catches nothing.
     """
     error_class: Any = getattr(sys.modules.get("grpc.aio"), "AioRpcError", ())
     return cast("type[AioRpcError]", error_class)
@@ -60,11 +65,14 @@ def error_of(failure: "AioRpcError") -> KvError:
 
 
 def to_client_error(error: "AioRpcError", url: str, *, mutation: bool, is_stream: bool = False) -> ClientError:
-    """Convert the failure of a call that was passed to the channel for `url`."""
+    """Convert the failure of a call that was passed to the channel for `url`.
+
+    mutation: the call is a write, so an interruption leaves its outcome unknown.
+    """
     status = error_of(error)
     code = status.code
     details = status.message
-    if code is Code.UNAVAILABLE and details.startswith(_NEVER_SENT):
+    if code is Code.UNAVAILABLE and details.startswith(_NEVER_SENT_PREFIX):
         return not_connected(url, details)
     if has_no_route(error):
         return Unavailable(f"the proxy at {url} has no route for the call")
@@ -83,11 +91,13 @@ def has_no_route(error: "AioRpcError") -> bool:
 
 
 def not_connected(url: str, details: str) -> NotConnected:
-    cause = _CAUSE.search(details)
-    return NotConnected(f"cannot connect to {url}: {cause[1] if cause else details}")
+    match = _CONNECT_FAILURE.search(details)
+    cause = match["cause"] if match else details
+    return NotConnected(f"cannot connect to {url}: {cause}")
 
 
 def _reason_code(error: "AioRpcError") -> str:
+    """Return the reason code that a member has put into the trailers, or "" if there is none."""
     trailers: Any = error.trailing_metadata() or ()
     for name, value in trailers:
         if name == REASON:
@@ -96,10 +106,19 @@ def _reason_code(error: "AioRpcError") -> str:
 
 
 def _is_interruption(code: Code, details: str, is_stream: bool) -> bool:
-    digits = details.removeprefix(_HTTP_STATUS)[:3]
-    if details.startswith(_HTTP_STATUS) and digits.isdecimal():
-        status = int(digits)
-        return status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in _TEMPORARY_STATUSES
+    status = _http_status(details)
+    if status is not None:
+        return status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in _TEMPORARY_HTTP_STATUSES
+
+    # A stream should reconnect after an unfamiliar error, whereas a single call can report the error to its caller.
     if is_stream and code in (Code.UNKNOWN, Code.INTERNAL):
-        return not details.startswith(_KNOWN)
-    return details.startswith(_BROKEN)
+        return not details.startswith(_APPLICATION_ERROR_PREFIXES)
+    return details.startswith(_BROKEN_STREAM_PREFIXES)
+
+
+def _http_status(details: str) -> int | None:
+    """Return the HTTP status that a proxy has sent in place of a gRPC response, or None if it has not."""
+    if not details.startswith(_HTTP_STATUS_PREFIX):
+        return None
+    digits = details.removeprefix(_HTTP_STATUS_PREFIX)[:3]
+    return int(digits) if digits.isdecimal() else None

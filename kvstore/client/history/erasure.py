@@ -98,7 +98,7 @@ class ErasureCalls:
         """
         if not key:
             raise ValueError("the key or prefix to erase must not be empty")
-        first, end = key_range(key, range_end, prefix, False)
+        first, end = key_range(key, range_end, prefix, from_key=False)
         request = pb.EraseRequest(key=first, range_end=end, revision=revision, dry_run=dry_run)
         send: Callable[..., Awaitable[pb.EraseResponse]]
         if dry_run:

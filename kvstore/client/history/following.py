@@ -36,32 +36,33 @@ async def follow_lists(
     now = asyncio.get_running_loop().time
     progress = _Progress(request, seen)
     responded_at = _NEVER
-    stretch = 1  # doubles with each timeout, since a large message may need longer on a slow link
+    limit_factor = 1  # doubles with each timeout, since a large message may need longer on a slow link
     while True:
         stream = await _open_follow(calls, request, timeout, responded_at)
         opened_at = now()
         silence_limit = timeout
-        if calls.may_have_alternative:
-            silence_limit = stretch * SILENT_SECONDS  # a healthy member responds each second
+        if calls.may_have_alternative:  # leaving a silent member early helps only if there is another
+            silence_limit = limit_factor * SILENT_SECONDS  # a healthy member responds each second
 
         try:
             async with aclosing(stream.messages(min(silence_limit, timeout))) as messages:
                 async for message in messages:
                     responded_at = now()
                     if responded_at > opened_at + silence_limit:
-                        stretch = 1
+                        limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
                     progress.check_revision(message.header.revision)
                     report(message.warning)
                     for items in progress.new_items(message):
                         yield items
         except DeadlineExceeded:
-            stretch *= 2
+            limit_factor *= 2
         except Unavailable:
             if calls.is_closed:
                 raise
 
 
 async def _open_follow(calls: Calls, request: pb.FollowRequest, timeout: float, responded_at: float) -> Stream:
+    """Open a stream. The first one raises its errors; a later one retries until `timeout` after the last response."""
     now = asyncio.get_running_loop().time
     while True:
         try:
@@ -83,15 +84,17 @@ class _Progress:
     def __init__(self, request: pb.FollowRequest, cluster_revision: int) -> None:
         self._request = request
         self._cluster_revision = cluster_revision
-        self._offset = (0, 0)  # of the last delivered change
+        self._offset = (0, 0)  # the last delivered change: its revision, and its position (`sub`) in that revision
         self._is_caught_up = False
 
     def check_revision(self, revision: int) -> None:
+        """Remember the revision in a response's header, which is 0 if it has none. Raises if it has decreased."""
         if 0 < revision < self._cluster_revision:
             raise RevisionError(f"the cluster has gone back from revision {self._cluster_revision}, as after a restore")
         self._cluster_revision = max(self._cluster_revision, revision)
 
     def new_items(self, message: pb.FollowResponse) -> Iterator[list[Change | CaughtUp]]:
+        """Yield what has not been delivered yet, and move the request's start past this message."""
         changes = map(Change.of, message.changes)
         new_changes = [change for change in changes if (change.revision, change.sub) > self._offset]
         if new_changes:
@@ -99,7 +102,7 @@ class _Progress:
             self._offset = (last.revision, last.sub)
             yield list(new_changes)
 
-        if message.revision:
+        if message.revision:  # all changes up to this revision have been sent
             self._request.from_revision = message.revision + 1
             self._request.from_time = 0
         if message.caught_up and not self._is_caught_up:

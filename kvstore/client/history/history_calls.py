@@ -67,6 +67,7 @@ class HistoryCalls:
             to_revision=to_revision,
             serializable=serializable,
         )
+        # Older members ignore these fields. They are built separately to find out whether any of them is set.
         filters = pb.ReadHistoryRequest(
             backwards=backwards,
             user=user,

@@ -48,9 +48,9 @@ class Past(Generic[T]):
         self._method = method
         self._request = request
         self._timeout = timeout
-        self._items = items
+        self._items_in = items
         self._stream: Stream | None = None
-        self._left = request.limit
+        self._items_left = request.limit  # meaningless if the limit is 0, which means no limit
         self.more = False  # set after iteration if the limit truncated the result
 
     async def open(self) -> Any:
@@ -60,19 +60,19 @@ class Past(Generic[T]):
         return self._stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        breaks = 0
+        breaks = 0  # the streams in a row that have broken without a new item
         while True:
             assert self._stream is not None, "iterated over twice"
             stream = self._stream
             self._stream = None
-            last_key = b""
+            last_key = b""  # empty until this stream has delivered an item
             try:
                 async with aclosing(stream.messages(self._timeout)) as messages:
                     async for message in messages:
                         self.more = message.more
-                        for item in self._items(message):
+                        for item in self._items_in(message):
                             last_key = item.key  # type: ignore[attr-defined]
-                            self._left -= 1
+                            self._items_left -= 1
                             yield item
                 return
             except Unavailable:
@@ -88,13 +88,13 @@ class Past(Generic[T]):
 
     def _continue_after(self, key: bytes) -> bool:
         """Narrow the request to the keys after `key`. Returns False if there is nothing left to read."""
-        if not self._request.range_end:
+        if not self._request.range_end:  # the request is for a single key
             return False
-        if self._request.limit and not self._left:
+        if self._request.limit and not self._items_left:
             self.more = True  # the stream broke just at the limit, so assume that more keys follow
             return False
-        self._request.key = key + b"\0"
-        self._request.limit = max(self._left, 0)
+        self._request.key = key + b"\0"  # the smallest key after `key`
+        self._request.limit = max(self._items_left, 0)
         return True
 
 

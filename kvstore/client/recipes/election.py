@@ -37,7 +37,7 @@ class Election(LockBase):
         self._client = client
 
     async def __aenter__(self) -> Self:
-        self._has_told_loss = False
+        self._has_told_loss = False  # becomes True when `is_lost` or `lost` reports a loss to the program
         if self._own_session:
             await self._session.__aenter__()
         return self
@@ -79,7 +79,8 @@ class Election(LockBase):
         self._contender = None
         self._session._locks.remove(to_bytes(self._name))
 
-        has_lost_leadership = contender.header is not None and self._session.is_lost
+        was_elected = contender.header is not None
+        has_lost_leadership = was_elected and self._session.is_lost
         if has_lost_leadership and not self._has_told_loss:
             log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
         await contender.delete()

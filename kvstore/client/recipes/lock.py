@@ -52,7 +52,7 @@ class Lock(LockBase):
         if name in locks:
             warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
 
-        self._has_told_loss = False
+        self._has_told_loss = False  # becomes True when `is_lost` or `lost` reports a loss to the program
         async with AsyncExitStack() as stack:
             locks.append(name)
             stack.callback(locks.remove, name)
@@ -61,7 +61,7 @@ class Lock(LockBase):
             contender = self._contender = Contender(self._session, self._name)
             stack.push_async_callback(_release, contender)
             await contender.win(timeout=self._timeout)
-            self._stack = stack.pop_all()
+            self._stack = stack.pop_all()  # the lock is held, so leave the cleanup to `__aexit__`
         return self
 
     async def __aexit__(

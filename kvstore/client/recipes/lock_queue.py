@@ -22,7 +22,7 @@ from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
 from kvstore.client.watch import Watch
 
-_FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
+_OLDEST_KEY: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
 
 
 class Contender:
@@ -33,7 +33,7 @@ class Contender:
         self._client = session.client
         self._prefix = _prefix_of(name)
         self.key = b"%b%x" % (self._prefix, session.lease)
-        self.revision = 0
+        self.revision = 0  # the revision that created the key, once the contender has joined
         self.header: Header | None = None  # header of the response that confirmed first place in the queue
 
     async def win(self, value: Bytes = b"", timeout: float | None = None) -> None:
@@ -60,6 +60,7 @@ class Contender:
             name = self._prefix.removesuffix(b"/").decode(errors="replace")
             raise LockTimeout(f"the lock {name!r} was not free within {timeout:g} s") from None
 
+        # The contender's own key may have expired during the wait.
         own = await self._session.retry(partial(self._client.get, self.key))
         if not own.kvs or own.kvs[0].create_revision != self.revision:
             raise SessionExpired("the session expired while waiting")
@@ -69,29 +70,31 @@ class Contender:
         """Create the key unless the session already has it. Returns the response header and the queue's first key."""
         is_absent = txn.create_revision(self.key).equals(0)
         put = txn.put(self.key, value, lease=self._session.lease)
-        reads = [txn.get(self.key), txn.get(self._prefix, **_FIRST)]
+        reads = [txn.get(self.key), txn.get(self._prefix, **_OLDEST_KEY)]
         result = await self._session.retry(partial(self._client.txn, [is_absent], [put, *reads], reads))
 
-        own, holder = map(_only, result.responses[-2:])
+        *_, own_read, holder_read = result.responses  # both branches end with `reads`
+        own = _only_kv(own_read)
+        holder = _only_kv(holder_read)
         self.revision = own.create_revision
-        if own.value != value:
+        if own.value != value:  # the key existed already
             await self.put(value)
         return result.header, holder
 
     async def _wait_first(self) -> None:
         """Wait until the queue has no key that is older than this contender's."""
-        youngest_older = _FIRST | {"order": "descend", "max_create_revision": self.revision - 1}
+        predecessor_options = _OLDEST_KEY | {"order": "descend", "max_create_revision": self.revision - 1}
         while True:
-            ahead = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))
+            ahead = await self._session.retry(partial(self._client.get, self._prefix, **predecessor_options))
             if not ahead.kvs:
                 return
             await self._session.retry(partial(wait_deleted, self._client, ahead.kvs[0].key, ahead.header.revision))
 
     async def put(self, value: Bytes) -> bool:
         """Change the value. Returns False if the contender's key has been deleted since it joined the queue."""
-        same = [txn.create_revision(self.key).equals(self.revision)]
+        is_same_key = [txn.create_revision(self.key).equals(self.revision)]
         put = txn.put(self.key, value, lease=self._session.lease)
-        return (await self._session.retry(partial(self._client.txn, same, [put]))).succeeded
+        return (await self._session.retry(partial(self._client.txn, is_same_key, [put]))).succeeded
 
     async def delete(self) -> None:
         """Leave the queue. If this raises ClientError, the key is deleted with the session."""
@@ -146,7 +149,7 @@ Claimant = LockBase  # the former name
 
 async def first(client: KeysAndLeases, name: Bytes) -> GetResult:
     """Return the oldest key, whose owner holds the lock or is the leader."""
-    return await client.get(_prefix_of(name), **_FIRST)
+    return await client.get(_prefix_of(name), **_OLDEST_KEY)
 
 
 async def wait_deleted(client: KeysAndLeases, key: bytes, revision: int) -> None:
@@ -162,24 +165,24 @@ async def wait_deleted(client: KeysAndLeases, key: bytes, revision: int) -> None
 
 async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult]:
     """Yield the current holder, and then every new value and every new holder. Compacted values are skipped."""
-    last = None
+    last_yielded = None
     while True:
         holders = await first(client, name)
         start = holders.header.revision + 1
-        if not holders.kvs:
+        if not holders.kvs:  # wait for a first contender
             async with client.watch(_prefix_of(name), prefix=True, only="PUT", start_revision=start) as watch:
                 with suppress(Compacted):
                     await anext(watch, None)
             continue
 
         holder = holders.kvs[0]
-        if holder != last:  # a restart after a compaction may find the same holder again
-            last = holder
+        if holder != last_yielded:  # a restart after a compaction may find the same holder again
+            last_yielded = holder
             yield holders
 
         async with client.watch(holder.key, start_revision=start) as watch:
             async for result in _values_until_deleted(watch):
-                last = result.kvs[0]
+                last_yielded = result.kvs[0]
                 yield result
 
 
@@ -196,6 +199,6 @@ def _prefix_of(name: Bytes) -> bytes:
     return to_bytes(name) + b"/"
 
 
-def _only(result: Any) -> KeyValue:
+def _only_kv(result: Any) -> KeyValue:
     assert isinstance(result, GetResult)
     return result.kvs[0]

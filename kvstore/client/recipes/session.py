@@ -41,7 +41,7 @@ class Session:
         self._kept: KeepAlive | None = None
         self._stack = AsyncExitStack()
         self._locks: list[bytes] = []  # the names of the locks and elections that use this session
-        self._logs_loss = False  # the program has made this session, and has not been told of its loss
+        self._logs_loss = False  # whether to log a loss on exit; cleared once the program has learned of the loss
 
     async def __aenter__(self) -> Self:
         self.lease = await self._grant()
@@ -66,7 +66,9 @@ class Session:
         # A worker must be able to start during a NOSPACE alarm, so mark this lease request as a worker's.
         header = ("request-id", WORKER_LEASE)
         request = LeaseGrantRequest(TTL=self._ttl)
-        response = await self.client._calls.mutate(lambda e: with_header(e.lease.LeaseGrant, header), request, None)
+        response = await self.client._calls.mutate(
+            lambda e: with_header(e.lease.LeaseGrant, header), request, timeout=None
+        )
         return response.ID
 
     async def _revoke(self) -> None:
@@ -99,11 +101,12 @@ class Session:
     async def run(self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
         task = asyncio.ensure_future(work)
+        # `self.lost` would count as telling the program of a loss, even if `work` finishes at the same time.
         lost = asyncio.ensure_future(self.lost() if self._kept is None else self._kept._lost.wait())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
             if not task.done() or task.cancelled():
-                self._check_client()
+                self._check_client()  # a closed client is the more precise error
             if not task.done():
                 self._logs_loss = False
                 raise SessionExpired("the session expired while waiting")

@@ -65,7 +65,7 @@ class AdministrationCalls(TaskCallsBase):
         return [ScheduleInfo.of(schedule) for schedule in await self._schedules(name, owner, timeout)]
 
     async def _schedules(self, name: str, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
-        await self._require_owners(owner, timeout)
+        await self._require_owner_support(owner, timeout)
         schedules: list[pb.TaskSchedule] = []
         more = True
         while more:
@@ -79,8 +79,9 @@ class AdministrationCalls(TaskCallsBase):
             return [schedule for schedule in schedules if schedule.name == name]
         return schedules
 
-    async def _schedule(self, name: str, queue: str, timeout: float | None) -> pb.TaskSchedule:
-        schedules = await self._schedules(name, "", timeout)
+    async def _find_one_schedule(self, name: str, queue: str, timeout: float | None) -> pb.TaskSchedule:
+        any_owner = ""
+        schedules = await self._schedules(name, any_owner, timeout)
         if queue:
             schedules = [schedule for schedule in schedules if schedule.task.queue == queue]
 
@@ -91,7 +92,7 @@ class AdministrationCalls(TaskCallsBase):
             raise PreconditionFailed(f"several queues have a schedule {name}; give one of these queues: {queues}")
         return schedules[0]
 
-    async def _require_owners(self, owner: str, timeout: float | None) -> None:
+    async def _require_owner_support(self, owner: str, timeout: float | None) -> None:
         if owner:
             await self._calls.require_level(levels.TRANSACTIONS, "declared schedules", timeout)
 
@@ -104,8 +105,9 @@ class AdministrationCalls(TaskCallsBase):
         """
         await self._calls.require_level(levels.TRANSACTIONS, "pause_schedule", timeout)
         for tries_left in reversed(range(_PAUSE_TRIES)):
-            schedule = await self._schedule(name, queue, timeout)
+            schedule = await self._find_one_schedule(name, queue, timeout)
             schedule.paused = paused
+            # A compare-and-swap: `timer` is a number that changes with each write and each run of the schedule.
             request = pb.TaskSetScheduleRequest(schedule=schedule, if_timer=schedule.timer)
             try:
                 await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
@@ -156,8 +158,8 @@ class AdministrationCalls(TaskCallsBase):
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
-        await require_features(self._calls, [task], None, timeout)
-        await self._require_owners(owner, timeout)
+        await require_features(self._calls, [task], request=None, timeout=timeout)
+        await self._require_owner_support(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 
@@ -167,7 +169,7 @@ class AdministrationCalls(TaskCallsBase):
             warn(f"this call has resumed the paused schedule {name}")
         if response.declared_by:
             warn(f"this call lasts only until the app {response.declared_by} synchronizes its schedule {name}")
-        if is_chosen(task.id):
+        if is_chosen(task.id):  # the id was not generated
             warn(f"this call ignores the id {task.id}, because each run of a schedule gets its own")
 
     async def delete_schedule(
@@ -178,10 +180,10 @@ class AdministrationCalls(TaskCallsBase):
         owner: raise `PreconditionFailed` unless the app of this name has declared the schedule.
         queue: as for `pause_schedule`.
         """
-        await self._require_owners(owner, timeout)
+        await self._require_owner_support(owner, timeout)
         if queue:
-            schedule = await self._schedule(name, queue, timeout)
-            name = schedule.qualified_name or name
+            schedule = await self._find_one_schedule(name, queue, timeout)
+            name = schedule.qualified_name or name  # set only if several queues have a schedule of this name
         request = pb.TaskDeleteScheduleRequest(name=name, owner=owner)
         await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
 

@@ -26,6 +26,8 @@ class CompletionBatcher:
 
     def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
         fits_batch = timeout is None and request.ByteSize() <= COMPLETION_BYTES_MAX
+        # While a member hangs, each request is sent twice and needs an idempotency key, which CompleteMany does not
+        # take.
         if not fits_batch or self._calls.meets_hung_member():
             return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
@@ -50,16 +52,17 @@ class CompletionBatcher:
 
         request = pb.TaskCompleteManyRequest(attempts=[completion.request for completion in batch])
         try:
-            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
+            response = await self._write(lambda e: e.tasks.CompleteMany, request, timeout=None)
         except Unavailable as error:
             for completion in batch:
+                # Each caller gets its own copy, since raising an error changes its traceback.
                 completion.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
         except Exception:  # one request is malformed, or the member predates CompleteMany
             await asyncio.gather(*[self._send_one(completion) for completion in batch])
         else:
             refused = []
             for completion, outcome in zip(batch, response.attempts, strict=True):
-                if not outcome.code:
+                if not outcome.code:  # 0 is OK
                     completion.succeed(outcome.response)
                 elif reason_of(outcome.error) == Reason.APPLIED:  # resending would run the transaction twice
                     completion.fail(from_status(Code(outcome.code), outcome.error, mutation=True))
@@ -70,7 +73,7 @@ class CompletionBatcher:
 
     async def _send_one(self, completion: "_Completion") -> None:
         try:
-            completion.succeed(await self._write(lambda e: e.tasks.Complete, completion.request, None))
+            completion.succeed(await self._write(lambda e: e.tasks.Complete, completion.request, timeout=None))
         except Exception as error:  # re-raised in the caller
             completion.fail(error)
 

@@ -1,4 +1,8 @@
-"""The calls that delete finished tasks. A member deletes only single tasks; the client finds the others."""
+"""The calls that delete finished tasks. A request deletes one task, so the client finds the tasks that go with it.
+
+A *run* is a task that executes a workflow, and may have child tasks. A *group* is a set of tasks with a *final task*,
+which waits for the others. Each of the others has the final task's id in its field `then`.
+"""
 
 import asyncio
 import math
@@ -25,15 +29,16 @@ from kvstore.pb import tasks_pb2 as pb
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
 REASONS_MAX: Final = 5  # how many refused tasks an error names
 
-_TOKEN: Final = re.compile(rb"[0-9a-f]{16}")  # how the key of a Django task's attempt ends
+_DJANGO_ATTEMPT_SUFFIX: Final = re.compile(rb"[0-9a-f]{16}")  # a fencing token, such as 00000000000004d2
 
 
 def django_prefix(id_: str, root: str = DJANGO_KEYS) -> str:
+    """Return the prefix under which the Django backend stores a key for each attempt of this task."""
     return f"{root}{quote(id_, safe='')}/"
 
 
 def is_django_attempt(key: bytes, prefix: str) -> bool:
-    return bool(_TOKEN.fullmatch(key, len(prefix)))
+    return bool(_DJANGO_ATTEMPT_SUFFIX.fullmatch(key, pos=len(prefix)))
 
 
 class DeletionFilters(TaskFilters, total=False):
@@ -83,7 +88,7 @@ class DeletingCalls(FindingCalls):
         exact: as for `cancel`.
         timeout: applies to each request.
         """
-        deletion = await self._begin(dry_run, None, timeout)
+        deletion = await self._new_deletion(dry_run, among=None, timeout=timeout)
         await deletion.delete_id(id_, exact)
         await deletion.delete_postponed()
         result = deletion.result()
@@ -118,26 +123,26 @@ class DeletingCalls(FindingCalls):
         """
         _check_filters(filters, everything)
         state = wire_state("state", filters.get("state", ""))
-        bound_ms = _finished_before_ms(filters)
+        finished_before_ms = _finished_before_ms(filters)
         finished_before = filters.pop("finished_before", None)
 
         selection = cast(TaskFilters, filters)
         queue = selection.get("queue", "")
         if queue.startswith(SUBSCRIPTION_QUEUE):
-            selection.setdefault("state", "failed")
+            selection.setdefault("state", "failed")  # a subscription's dead letters
         if finished_before is not None:  # a task is submitted before it finishes, and the index has that time
             selection.setdefault("until", finished_before)
 
         tasks: AsyncIterator[TaskInfo] = self.find_all(newest_first=True, timeout=timeout, **selection)
         if finished_before is not None:
-            tasks = _only_finished(tasks, bound_ms)
+            tasks = _only_finished(tasks, finished_before_ms)
         spared_queues: set[str] = set()
         if not queue:
             tasks = _without_messages(tasks, spared_queues)
 
-        deletion = await self._begin(dry_run, among, timeout)
-        deletion.finished_before_ms = bound_ms
-        deletion.spares_dead_letters = state not in (pb.UNKNOWN, pb.FAILED)
+        deletion = await self._new_deletion(dry_run, among, timeout)
+        deletion.finished_before_ms = finished_before_ms
+        deletion.spares_dead_letters = state not in (pb.UNKNOWN, pb.FAILED)  # UNKNOWN: there is no filter by state
         await deletion.delete_each(tasks)
         await deletion.delete_postponed()
 
@@ -149,13 +154,14 @@ class DeletingCalls(FindingCalls):
     async def _delete_django_errors(self, task: TaskInfo, timeout: float | None) -> None:
         """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
         has_failed_attempts = task.attempt > 0 and task.state != "done"
-        may_be_django_task = "." in task.name and not task.is_workflow
+        may_be_django_task = "." in task.name and not task.is_workflow  # Django names a task by its import path
         if not (has_failed_attempts and may_be_django_task):
             return
 
         prefix = django_prefix(task.id)
         has_deleted = False
-        with suppress(PermissionDenied):  # a task that a schedule has submitted cannot be told from other programs'
+        # The task may not be Django's at all, so a user without access to Django's keys must get no error.
+        with suppress(PermissionDenied):
             request = ops.get(prefix, prefix=True, keys_only=True)
             response = await self._calls.read(lambda e: e.kv.Range, request, timeout)
             for kv in response.kvs:
@@ -163,11 +169,12 @@ class DeletingCalls(FindingCalls):
                     await self._calls.mutate(lambda e: e.kv.DeleteRange, ops.delete(kv.key), timeout)
                     has_deleted = True
 
-        if not has_deleted and b'"django.tasks":' in task.payload:
+        is_surely_django_task = b'"django.tasks":' in task.payload
+        if is_surely_django_task and not has_deleted:
             where = f"under a `prefix` of its own, or the user may not delete {DJANGO_KEYS}"
             warn(f"the errors of a deleted Django task stay: they are {where}")
 
-    async def _begin(self, dry_run: bool, among: Collection[str] | None, timeout: float | None) -> "_Deletion":
+    async def _new_deletion(self, dry_run: bool, among: Collection[str] | None, timeout: float | None) -> "_Deletion":
         if not dry_run:
             await self._calls.require_level(levels.TASK_INDEX, "the deletion of tasks", timeout)
         return _Deletion(self, dry_run, None if among is None else frozenset(among), timeout)
@@ -211,8 +218,8 @@ async def _without_messages(tasks: AsyncIterator[TaskInfo], spared_queues: set[s
 class _Deletion:
     """One call of `delete` or `delete_all`.
 
-    The *parts* of a task are a run's children and the other tasks of a final task's group. They go first, and the task
-    stays while one of them does, so that a repeated call finds them.
+    The *parts* of a task are a run's children and the other tasks of a final task's group. Parts are deleted first. If
+    a part cannot be deleted, its task is kept too, so that a repeated call still finds the part.
     """
 
     def __init__(
@@ -230,8 +237,8 @@ class _Deletion:
         self._reasons: dict[str, str] = {}  # why each refused task stays
         self._seen: set[str] = set()  # a filter may match a task and its parts, and reused ids may form a cycle
         self._missing: set[str] = set()  # the tasks that someone else has deleted meanwhile
-        self._postponed: dict[str, TaskInfo] = {}  # the tasks of groups whose final task may yet be deleted
-        self._kept: dict[str, tuple[TaskInfo, list[str]]] = {}  # the tasks that stay for their parts, with those ids
+        self._waiting_for_final: dict[str, TaskInfo] = {}  # group members whose final task may yet be deleted
+        self._waiting_for_parts: dict[str, tuple[TaskInfo, list[str]]] = {}  # each with the ids of its parts
 
     def result(self) -> Deleted:
         parents = frozenset(parent for parent in self._deleted.values() if parent)
@@ -240,13 +247,15 @@ class _Deletion:
     async def delete_id(self, id_: str, exact: bool) -> None:
         try:
             task = await self._calls.get(id_, exact=exact, timeout=self._timeout)
-            exact = True
+            exact = True  # from here on, the id is the one that the cluster stores
         except NotFound as error:
             if error.reason_code != Reason.RESULT_PRUNED:
                 raise
+            # Only the fact that the task has completed is left. Assume that it was a run, so that any children are
+            # found.
             status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
-            task = TaskInfo.of(status)  # it may have been a run
-        if reason := await self._obstacle(task):
+            task = TaskInfo.of(status)
+        if reason := await self._check_deletable(task):
             raise PreconditionFailed(f"cannot delete the task: {reason}")
         self._seen.add(task.id)
         await self._delete_with_parts(task, CONCURRENCY, exact)
@@ -263,25 +272,28 @@ class _Deletion:
     async def delete_postponed(self) -> None:
         """Delete the tasks that had to wait for others, until no further task can be deleted."""
         while True:
-            ready = [task for task in self._postponed.values() if task.then in self._deleted]
-            ready += [task for task, parts in self._kept.values() if not self._staying(task, parts)]
+            ready = [task for task in self._waiting_for_final.values() if task.then in self._deleted]
+            ready += [
+                task for task, part_ids in self._waiting_for_parts.values() if not self._blocking_part(task, part_ids)
+            ]
             if not ready:
                 return
             for task in ready:
                 self._seen.remove(task.id)
-                self._postponed.pop(task.id, None)
-                self._kept.pop(task.id, None)
+                self._waiting_for_final.pop(task.id, None)
+                self._waiting_for_parts.pop(task.id, None)
             for start in range(0, len(ready), CONCURRENCY):
                 await self._delete_batch(ready[start : start + CONCURRENCY])
 
     async def _delete_with_parts(self, task: TaskInfo, concurrency: int, exact: bool = True) -> None:
-        parts: list[str] = []
+        """Delete the task's parts, and then the task. If a part is left, make the task wait for it instead."""
+        part_ids: list[str] = []  # filled by `_parts`
         if task.is_workflow or task.group_size:
-            await self.delete_each(self._parts(task, parts, exact), concurrency)
-        if staying := self._staying(task, parts):
+            await self.delete_each(self._parts(task, part_ids, exact), concurrency)
+        if blocking_id := self._blocking_part(task, part_ids):
             relation = "group member" if task.group_size else "child"
-            self._reasons[task.id] = f"its {relation} {staying} stays"
-            self._kept[task.id] = task, parts
+            self._reasons[task.id] = f"its {relation} {blocking_id} stays"
+            self._waiting_for_parts[task.id] = task, part_ids
             return
         if not self._dry_run:
             await self._calls.dismiss(task.id, if_state=task.state, exact=exact, timeout=self._timeout)
@@ -289,29 +301,33 @@ class _Deletion:
         self._deleted[task.id] = task.parent
         self._reasons.pop(task.id, None)
 
-    def _staying(self, task: TaskInfo, parts: list[str]) -> str:
-        """Return a part that keeps the task, or "". A part that can only go after its final task does not."""
-        for id_ in parts:
+    def _blocking_part(self, task: TaskInfo, part_ids: list[str]) -> str:
+        """Return the id of a part that prevents the task's deletion, or "" if there is none.
+
+        A group member that only waits for the deletion of this task does not count, or each would wait for the other.
+        """
+        for id_ in part_ids:
             if id_ in self._deleted or id_ in self._missing:
                 continue
-            postponed = self._postponed.get(id_)
+            postponed = self._waiting_for_final.get(id_)
             if postponed is None or postponed.then != task.id:
                 return id_
         return ""
 
     async def _parts(self, task: TaskInfo, ids: list[str], exact: bool) -> AsyncIterator[TaskInfo]:
         """Yield the parts that the user may read, and refuse the others. The ids of both are appended to `ids`."""
-        is_checked = self._dry_run
+        is_permission_checked = self._dry_run
         async for part in self._finder.parts(task):
             ids.append(part.id)
             if isinstance(part, Unreadable):
                 self._reasons[part.id] = "the user may not read its queue"
                 continue
-            if not is_checked:
-                # This raises `PermissionDenied` before any part is gone. No finished task has the state, so it stays.
+            if not is_permission_checked:
+                # Probe whether the user may delete the task, so that `PermissionDenied` is raised before any part is
+                # gone. The probe deletes nothing, because a finished task is never "blocked".
                 with suppress(PreconditionFailed):
                     await self._calls.dismiss(task.id, if_state="blocked", exact=exact, timeout=self._timeout)
-                is_checked = True
+                is_permission_checked = True
             yield part
 
     async def _delete_batch(self, tasks: Sequence[TaskInfo]) -> None:
@@ -321,6 +337,7 @@ class _Deletion:
                 raise error
 
     async def _delete_listed(self, task: TaskInfo) -> None:
+        """Delete a task that a filter or a search for parts has found. A refusal is recorded, not raised."""
         if task.id in self._seen:
             return
         if task.is_partial_match:  # not marked as seen, since it may yet go as a part of a whole match
@@ -329,20 +346,20 @@ class _Deletion:
 
         self._seen.add(task.id)
         try:
-            if reason := await self._obstacle(task):
+            if reason := await self._check_deletable(task):
                 self._reasons[task.id] = reason
             else:
                 await self._delete_with_parts(task, concurrency=1)  # this task is already one of a batch
         except NotFound:
             self._missing.add(task.id)
             self._reasons.pop(task.id, None)
-        except UpgradeRequired:
+        except UpgradeRequired:  # a subclass of `PreconditionFailed` that concerns all tasks
             raise
         except (PreconditionFailed, PermissionDenied) as error:
             self._reasons[task.id] = error.message
 
-    async def _obstacle(self, task: TaskInfo) -> str:
-        """Return why the task cannot be deleted now, or ""."""
+    async def _check_deletable(self, task: TaskInfo) -> str:
+        """Return why the task cannot be deleted now, or "". If it must wait for its final task, also record that."""
         if task.state not in FINISHED:
             return f"it is {state_word(task.state, task.is_suspended)}"
         if task.time_ms >= self.finished_before_ms:
@@ -351,11 +368,12 @@ class _Deletion:
             return "it is dead-lettered, and the filter names another state"
         if self._among is not None and task.id not in self._among:
             return "it is not among the confirmed tasks"
-        # The member would keep such a dead letter as cancelled, and its response would not show that.
+        # The client must check the group itself. Asked to delete a dead letter of an unfinished group, the cluster
+        # would only mark it as cancelled, and would still report success.
         if task.then and task.then not in self._deleted:
             with suppress(NotFound):
                 final_task = await self._calls.get(task.then, timeout=self._timeout)
                 if final_task.state != "done":
-                    self._postponed[task.id] = task
+                    self._waiting_for_final[task.id] = task
                     return f"the final task of its group, {task.then}, still needs it"
         return ""

@@ -1,7 +1,9 @@
 """Assigns the ids of a group's tasks. The final task's worker uses these ids to read the results in order.
 
 A task gets an id that is derived from the final task's id, unless the submitter has chosen an id. Chosen ids are stored
-by their position in the group, as a third element of the final task's payload, after the arguments.
+by their position in the group, as a third element of the final task's payload, after the arguments:
+
+    [ARGS, KWARGS, {"0": "first-id", "7": "another-id"}]
 """
 
 import json
@@ -21,7 +23,11 @@ def group_task_id(last_id: str, number: int) -> str:
 
 
 def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
-    """Return copies of the tasks, with their ids in the group of `last`. Copies let the same task be listed twice."""
+    """Make the tasks members of the group whose final task is `last`, and return copies of them.
+
+    This sets each task's `id` and `then`, and adds any chosen ids to the payload of `last`. The copies let the same
+    task be listed twice.
+    """
     if isinstance(tasks, Task | None):
         raise InvalidOption(f"a group needs a list of tasks, not {type(tasks).__name__}")
     members = []
@@ -36,7 +42,7 @@ def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
         task.then = last.id
         members.append(copy(task))
     if chosen:
-        open_list = last.payload[:-1]
+        open_list = last.payload[:-1]  # the JSON list without its closing bracket
         last.payload = b"%b,%b]" % (open_list, json.dumps(chosen).encode())
     return members
 
@@ -44,15 +50,15 @@ def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
 def chosen_ids(last: Task) -> dict[int, str]:
     """Return the ids that the submitter of a group has chosen, by position."""
     try:
-        _, _, chosen = json.loads(last.payload)
+        _args, _kwargs, chosen = json.loads(last.payload)
         return {int(number): str(id_) for number, id_ in chosen.items()}
-    except (ValueError, TypeError, AttributeError):
+    except (ValueError, TypeError, AttributeError):  # the payload has no such element
         return {}
 
 
 def member_ids(last: Task, chosen: dict[int, str]) -> list[str]:
     """Return the ids of the tasks for which the final task `last` waits, in order."""
-    group = asked_id(last.id)
+    group = asked_id(last.id)  # without the prefix that the cluster adds after a clash of ids
     return [chosen.get(number) or group_task_id(group, number) for number in range(last.waits_for)]
 
 
@@ -60,5 +66,5 @@ def _has_chosen_id(task: Task) -> bool:
     if not task.id:
         return False
     if task.then and re.fullmatch(rf"{re.escape(task.then)}/\d{{6}}", task.id):
-        return False  # an earlier `enroll` has given it this id
+        return False  # an id such as FINAL_ID/000007 comes from an earlier `enroll`
     return not is_generated(task.id)

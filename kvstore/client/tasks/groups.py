@@ -21,7 +21,7 @@ async def submit_in_parts(
         response = await send(TaskSubmitRequest(tasks=first))
         return response.ids[0], bool(response.duplicates)
 
-    position = GroupPart(group=secrets.token_hex(16))
+    position = GroupPart(group=secrets.token_hex(16))  # the random text ties the parts together
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
     # Normally the last response carries the final task's ID. A cluster with older members creates each part's tasks
@@ -30,7 +30,7 @@ async def submit_in_parts(
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)
         for task in request.tasks:
-            task.then = final_id
+            task.then = final_id  # the final task, which waits for this one; "" unless its id is known already
         response = await send(request)
         position.offset += len(part)
 
@@ -44,6 +44,7 @@ async def submit_in_parts(
 
 
 def _parts(tasks: Sequence[Task], part_tasks: int) -> list[list[Task]]:
+    """Split the tasks into lists of at most `part_tasks` tasks and PART_BYTES. A larger task gets a list of its own."""
     parts: list[list[Task]] = []
     size = 0
     for task in tasks:

@@ -1,4 +1,7 @@
-"""Finds the parts of a task: the children of a workflow run, and the other tasks of a final task's group."""
+"""Finds the parts of a task: the children of a workflow run, and the other tasks of a final task's group.
+
+The final task of a group waits for the other tasks, each of which has the final task's id in its field `then`.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Container
@@ -59,8 +62,8 @@ class PartFinder:
     async def _children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
         """Yield a run's children. In place of a child that has expired, yield that child's children."""
         journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
-        starts = {}  # by the child's id
-        ends = {}  # by the key of its start
+        starts = {}  # the journal entry that started each child, by the child's id
+        ends = {}  # the entry of each child's end, by the `key` that it shares with the start
         for entry in journal:
             if entry.kind == "child" and not entry.error:
                 starts[entry.data.decode()] = entry
@@ -71,21 +74,28 @@ class PartFinder:
             starts.pop(child.id, None)
             yield child
 
+        # The list has omitted the remaining children, so they are deleted, unreadable or expired.
         for id_, start in starts.items():
             if id_ in self._deleted:
                 continue
             if part := await self._read_part(run, id_):
                 yield part
             elif start.key in ends:
-                # At other times, the id may have been another run's.
+                # The child has expired. Search only its lifetime, since another run may have had the same id at other
+                # times.
                 since = start.time_ms / 1000
                 until = (ends[start.key].time_ms + 1) / 1000
                 async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
                     yield child
 
     async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | Unreadable | None:
+        """Return the task with this id if it is in the group of `task`, `Unreadable` if access is denied, or else None.
+
+        For a run's child, only `Unreadable` matters, since `_children` has already listed the readable ones.
+        """
         unreadable = None
-        for stored_id in (id_, qualified(task.queue, id_)):  # the plain id may belong to a task of another queue
+        # If a task of another queue had the id first, the part is stored under an id that is qualified with its queue.
+        for stored_id in (id_, qualified(task.queue, id_)):
             try:
                 part = await self._calls.get(stored_id, timeout=self._timeout)
             except NotFound:
@@ -93,30 +103,31 @@ class PartFinder:
             except PermissionDenied:
                 unreadable = Unreadable(id_)
             else:
-                if part.then == task.id:  # a child that can be read has been listed
+                if part.then == task.id:
                     return part
         return unreadable
 
 
 @final
 class _GroupScan:
-    """Finds the tasks of groups whose final tasks do not name them. No period is listed twice."""
+    """Finds group members with unknown ids, by listing all tasks that were submitted during the final task's life."""
 
     def __init__(self, calls: FindingCalls, timeout: float | None) -> None:
         self._calls = calls
         self._timeout = timeout
-        self._listed: tuple[int, int] | None = None  # Unix times of submission, in milliseconds
+        self._listed_period: tuple[int, int] | None = None  # in Unix milliseconds; it is never listed again
         self._members: dict[str, dict[str, int]] = {}  # by final task: the ids, with their times of submission
         self._lock = asyncio.Lock()
 
     async def members(self, final_task: TaskInfo) -> list[str]:
         since = final_task.submitted_ms
-        until = final_task.time_ms + 1
+        until = final_task.time_ms + 1  # just after the final task finished
         async with self._lock:
-            low, high = self._listed or (since, since)
-            await self._list(since, low)
-            await self._list(high, until)
-            self._listed = min(since, low), max(high, until)
+            # Extend the listed period, which is empty at first, at both ends.
+            listed_since, listed_until = self._listed_period or (since, since)
+            await self._list(since, listed_since)
+            await self._list(listed_until, until)
+            self._listed_period = min(since, listed_since), max(listed_until, until)
         return [id_ for id_, submitted in self._members.get(final_task.id, {}).items() if submitted >= since]
 
     async def _list(self, since_ms: int, until_ms: int) -> None:

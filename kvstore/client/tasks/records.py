@@ -137,7 +137,7 @@ class JournalEntry:
     def of(entry: pb.JournalEntry, offset_ms: int) -> "JournalEntry":
         return JournalEntry(
             number=entry.number,
-            time_ms=entry.time_ms - offset_ms,
+            time_ms=entry.time_ms - offset_ms,  # the offset is 0 unless the cluster's time has been set back
             kind=pb.JournalEntry.Kind.Name(entry.kind).lower(),
             key=entry.key,
             name=entry.name,

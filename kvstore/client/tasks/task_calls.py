@@ -29,13 +29,16 @@ from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import Task
 
-_COMPLETED: Final = Completed(True, None)
+_COMPLETED: Final = Completed(completed=True, txn=None)
 
 
 def _first_entry(journal: Sequence[JournalEntry], step: str | int) -> int:
     """Return the number of the first entry of a step or a child, given its name or the number of any of its entries."""
     entries = [entry for entry in journal if entry.kind in ("step", "retry", "child")]
-    first_numbers = {entry.key: entry.number for entry in reversed(entries)}
+    first_numbers: dict[str, int] = {}  # by `key`, which all entries of one step or child share
+    for entry in entries:
+        first_numbers.setdefault(entry.key, entry.number)
+
     matching_keys = {entry.key for entry in entries if step in (entry.name, entry.number)}
     numbers = sorted(first_numbers[key] for key in matching_keys)
     if len(numbers) == 1:
@@ -49,7 +52,8 @@ def _duplicate_ids(tasks: Sequence[Task], response: pb.TaskSubmitResponse) -> tu
     if response.duplicates:
         return tuple(tasks[position].id for position in response.duplicates)
 
-    # Below feature level 4, the response does not list the duplicates.
+    # Below feature level 4, the response does not list the duplicates, but has the existing task's id in their place. A
+    # new task has its requested id, perhaps with a prefix.
     duplicates = []
     for task, stored_id in zip(tasks, response.ids, strict=False):
         if response.repeated or not stored_id.endswith(task.id):
@@ -79,6 +83,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         run. Nor does `txn` run if a task's unique key is taken.
         """
         await require_features(self._calls, tasks, txn, timeout)
+        # The cluster normally recognises a retry by the tasks' ids, which saves an idempotency key.
         write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
@@ -91,15 +96,15 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         with tracing.sending(request, self._calls):
             response = await write(lambda e: e.tasks.Submit, request, timeout)
 
-        ids = tuple(response.ids[:])
+        ids = tuple(response.ids[:])  # slicing a protobuf list is faster than iterating over it
         if txn is not None:
             return Submitted(ids, response.repeated, txn_result(response), _duplicate_ids(tasks, response))
 
         is_single_task = len(tasks) == 1 and ids == (tasks[0].id,)
         has_duplicates = response.repeated or response.duplicates
         if is_single_task and not has_duplicates:  # the common case
-            return Submitted(ids, False, None)
-        return Submitted(ids, response.repeated, None, _duplicate_ids(tasks, response))
+            return Submitted(ids, repeated=False, txn=None)
+        return Submitted(ids, response.repeated, txn=None, duplicates=_duplicate_ids(tasks, response))
 
     async def _txn_field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
         if isinstance(txn, KeysTxnRequest):
@@ -134,7 +139,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             task.then = last.id
         if len({task.id for task in group}) < len(group):
             raise InvalidOption("two tasks of the group have the same id")
-        await require_features(self._calls, group, None, timeout)
+        await require_features(self._calls, group, request=None, timeout=timeout)
 
         async def send(request: pb.TaskSubmitRequest) -> pb.TaskSubmitResponse:
             with tracing.sending(request, self._calls):
@@ -167,7 +172,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             )
             response = await self._completions.complete(request, timeout)
             if response.unread_signals:
-                return Completed(True, None, (), response.unread_signals)
+                return Completed(completed=True, txn=None, unread_signals=response.unread_signals)
             return _COMPLETED  # no comparison can have failed
 
         await require_features(self._calls, tasks, txn, timeout)
@@ -207,9 +212,9 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
         with suppress(Unimplemented):  # the member predates CompleteMany
-            response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, None)
-            outcomes = zip(attempts, response.attempts, strict=False)
-            attempts = [attempt for attempt, outcome in outcomes if outcome.code]  # these are retried one by one
+            response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, timeout=None)
+            outcomes = zip(attempts, response.attempts, strict=False)  # the cluster may return no outcomes at all
+            attempts = [attempt for attempt, outcome in outcomes if outcome.code]  # the refused ones are retried singly
         for id_, token in attempts:
             with suppress(PreconditionFailed):
                 await self.complete(id_, token)
@@ -264,14 +269,14 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
     async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         """Send a checkpoint of a workflow run, which leaves its attempt open."""
         if request.checkpoint.is_status:
-            await self._calls.require_level(levels.RUN_STATUS, "set_status", None)
-        if request.checkpoint.drop:
-            return await self._write_without_key(lambda e: e.tasks.Complete, request, None)
+            await self._calls.require_level(levels.RUN_STATUS, "set_status", timeout=None)
+        if request.checkpoint.drop:  # it only deletes journal entries
+            return await self._write_without_key(lambda e: e.tasks.Complete, request, timeout=None)
         if request.tasks:
-            await require_features(self._calls, request.tasks, None, None)
+            await require_features(self._calls, request.tasks, request=None, timeout=None)
             request.stores_ids = stores_ids(request)
         with tracing.sending(request, self._calls):
-            return await self._completions.complete(request, None)
+            return await self._completions.complete(request, timeout=None)
 
     async def retry(
         self,

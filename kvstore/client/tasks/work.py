@@ -33,7 +33,9 @@ class WorkStream:
         self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False
     ) -> None:
         self.resumption = Resumption(pool, waits_for_quota=True)
-        self._hello = pb.TaskWorkRequest(worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts)
+        self._registration = pb.TaskWorkRequest(
+            worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts
+        )
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
         self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token
         self._has_ended = False
@@ -42,16 +44,16 @@ class WorkStream:
     def set_capacity(self, capacity: int, queues: Sequence[str] = ()) -> None:
         """Set how many attempts the worker may hold, and optionally its queues. With 0, it is assigned no more."""
         if queues:
-            self._hello.queues[:] = queues
-        self._hello.capacity = capacity
-        self._outbox.put_nowait(self._hello)
+            self._registration.queues[:] = queues
+        self._registration.capacity = capacity
+        self._outbox.put_nowait(self._registration)
 
     def set_prefetch(self, prefetch: int) -> None:
         """Set how much of the worker's capacity is for prefetched attempts. Call this before iterating.
 
         Nothing is prefetched while one of the worker's queues has a rate or concurrency limit.
         """
-        self._hello.prefetch = prefetch
+        self._registration.prefetch = prefetch
 
     def beat(self, progress: dict[int, str], stalled: Sequence[int] = ()) -> None:
         """Send a heartbeat for running attempts. `progress` maps each fencing token to a progress text.
@@ -73,13 +75,14 @@ class WorkStream:
         self._starts[attempt.token] = response
         try:
             while not (response.done() or self._has_ended):
+                # `is_beat` marks every message that is not a registration.
                 self._outbox.put_nowait(pb.TaskWorkRequest(starting=[attempt.token], is_beat=True))
                 await asyncio.wait([response], timeout=RESEND_SECONDS)
         finally:
             del self._starts[attempt.token]
         return response.done() and response.result()
 
-    def _resolve(self, tokens: Sequence[int], is_started: bool) -> None:
+    def _resolve_starts(self, tokens: Sequence[int], is_started: bool) -> None:
         for token in tokens:
             if token in self._starts and not self._starts[token].done():
                 self._starts[token].set_result(is_started)
@@ -92,8 +95,8 @@ class WorkStream:
                 try:
                     await self.resumption.connect(CONNECT_SECONDS)
                     async for message in self._follow(endpoint):
-                        self._resolve(message.cancelled, False)
-                        self._resolve(message.started, True)
+                        self._resolve_starts(message.cancelled, is_started=False)
+                        self._resolve_starts(message.started, is_started=True)
                         yield message
                 except ClientError as error:
                     if not await self.resumption.may_resume(error):
@@ -102,11 +105,11 @@ class WorkStream:
                     return
         finally:
             self._has_ended = True
-            self._resolve(list(self._starts), False)
+            self._resolve_starts(list(self._starts), is_started=False)
 
     async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
         outbox = self._outbox = asyncio.Queue()
-        outbox.put_nowait(self._hello)
+        outbox.put_nowait(self._registration)
         call = endpoint.tasks.Work(requests_from(outbox), metadata=self.resumption.metadata)
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:

@@ -49,11 +49,14 @@ async def dead_letters(
 
 
 async def _read_message(client: HistoryCalls, task: TaskInfo) -> Message | None:
-    """Read a dead letter's message from the history. The task's id ends with "/REVISION.SUB"."""
+    """Read a dead letter's message from the history.
+
+    The task's payload is the message's key. Its id ends with "/REVISION.SUB", where SUB is a position in the revision.
+    """
     _, _, offset = task.id.rpartition("/")
     revision, _, sub = offset.partition(".")
     message = None
-    with suppress(RevisionError):
+    with suppress(RevisionError):  # the message has been pruned
         async for change in client.history(task.payload, from_revision=int(revision), to_revision=int(revision)):
             kv = change.event.kv
             if change.sub == int(sub) and not kv.erased:

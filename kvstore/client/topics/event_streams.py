@@ -67,7 +67,10 @@ class EventStream:
                 return version + len(events)
 
     async def _write(self, events: Sequence[Bytes], version: int, version_revision: int | None) -> bool:
-        """Write the events after `version`. Returns False if another writer has come first."""
+        """Write the events after `version`. Returns False if another writer has come first.
+
+        version_revision: the `mod_revision` that the version key must still have, or None to leave that key alone.
+        """
         commit = partial(self._client.txn, timeout=self._timeout)
         event_checks = [txn.version(self._event_key(version + 1)).equals(0)]
         event_puts = [txn.put(self._event_key(number), event) for number, event in enumerate(events, version + 1)]
@@ -81,7 +84,7 @@ class EventStream:
             result = await commit(event_checks + version_checks, event_puts + version_puts)
             return result.succeeded
 
-        # The events may still fit by themselves.
+        # The transaction had too many operations. The events may still fit without the version.
         result = await commit(event_checks + version_checks, event_puts)
         if result.succeeded:
             try:
@@ -91,7 +94,7 @@ class EventStream:
         return result.succeeded
 
     async def _read_version_key(self) -> tuple[int, int]:
-        """Return the stored version, and the revision at which it was written."""
+        """Return the stored version, and the revision at which it was written. Both are 0 if the key is missing."""
         result = await self._client.get(self._version_key, timeout=self._timeout)
         if not result.kvs:
             return 0, 0
@@ -103,7 +106,7 @@ class EventStream:
         """Return the number of the last event that exists, or 0. Other keys may lie among the events."""
         first = self._event_key(0)
         end = self._event_key(_EVENTS_MAX)
-        limit = 1
+        limit = 1  # the last key is usually an event
         while True:
             page = await self._client.get(
                 first, end, order="descend", limit=limit, keys_only=True, timeout=self._timeout

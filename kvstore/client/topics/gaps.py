@@ -67,6 +67,7 @@ class PendingGap:
 
 def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
     """Return a `MessagesPruned` error if the attempt represents a gap, or None if it is an ordinary message."""
+    # The cluster names such a task after the pruned revisions, as in "gap 120 180".
     match attempt.task.name.split():
         case ["gap", first, last]:
             return MessagesPruned(attempt.task.queue.removeprefix(SUBSCRIPTION_QUEUE), int(first), int(last))
@@ -81,20 +82,21 @@ async def follow_past_gaps(
     This waits while the cluster is unreachable or the user's quota has no room for the stream. After such a wait,
     changes of the last revision may be yielded again.
     """
-    refused: RevisionError | None = None
+    revision_error: RevisionError | None = None  # why the last stream ended, if its revision was unreadable
     while True:
         retained = await _skip_pruned(calls, name, after)
-        if refused is not None and retained.from_revision <= request.from_revision:
-            raise refused
+        if revision_error is not None and retained.from_revision <= request.from_revision:
+            raise revision_error  # there is nothing to skip, so pruning was not the cause
         if retained.HasField("gap"):
             yield MessagesPruned(name, retained.gap.first_revision, retained.gap.last_revision)
             after = retained.gap.last_revision, END_OF_REVISION
         if retained.from_revision > request.from_revision:
             request.from_revision = retained.from_revision
-            request.from_time = 0
+            request.from_time = 0  # the revision replaces any start time
         try:
-            # Pruning waits for a subscription, so a warning about it concerns topics that this one does not read.
-            stream = follow_lists(calls, request, calls.timeout, request.from_revision - 1, lambda _: None)
+            # Drop the stream's warnings of pruning. Pruning waits for this subscription, so they concern topics that it
+            # does not read.
+            stream = follow_lists(calls, request, calls.timeout, seen=request.from_revision - 1, report=lambda _: None)
             async with aclosing(stream) as lists:
                 async for items in lists:
                     last = items[-1]
@@ -102,16 +104,17 @@ async def follow_past_gaps(
                         after = max(after, (last.revision, last.sub))
                     yield items
         except RevisionError as error:
-            refused = error
+            revision_error = error
         except (Unavailable, QuotaExceeded, RateLimited) as error:
-            refused = None
+            revision_error = None
             _resume_after(request, after)
             await _pause_after(error)
 
 
 def _resume_after(request: FollowRequest, offset: Offset) -> None:
+    """Move the request's start past `offset`, unless nothing has been read yet."""
     revision, _ = offset
-    if revision >= max(request.from_revision, 1):
+    if revision > 0 and revision >= request.from_revision:
         request.from_revision = next_revision(offset)
         request.from_time = 0
 
@@ -129,7 +132,7 @@ async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPruned
     request = TaskSkipPrunedRequest(name=name, after=Place(revision=revision, sub=sub))
     while True:
         try:
-            return await calls.read(lambda e: e.tasks.SkipPruned, request, None)
+            return await calls.read(lambda e: e.tasks.SkipPruned, request, timeout=None)
         except (Unimplemented, NotFound):  # with older members, the subscription is not registered
             return TaskSkipPrunedResponse()
         except (Unavailable, RateLimited):

@@ -2,6 +2,9 @@
 
 A background task reads the worker's stream into a buffer. A message's attempt starts only when the consumer takes it
 from the buffer. So prefetched messages cannot time out, and a failure is attributed only to the message being handled.
+
+Each message is a task in the group's queue, and a fencing token identifies its attempt. A *gap* stands for messages
+that were pruned before the group read them.
 """
 
 import asyncio
@@ -28,7 +31,8 @@ from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 log = Logger(__name__)
 
 RETRY_SECONDS: Final = 0.2
-STALL_SECONDS: Final = 0.1
+STALL_SECONDS: Final = 0.1  # an acknowledgement that takes longer than this is slow
+_NO_TOKEN: Final = 0
 
 
 @final
@@ -55,7 +59,7 @@ class Inbox:
         # Prefetched messages and gaps. Some may have been reassigned to another consumer since they arrived.
         self._buffer: deque[tuple[TaskAttempt, PendingGap | None]] = deque()
         self._changed = asyncio.Event()
-        self._current = 0  # the token of the message that the loop is handling
+        self._handling_token = _NO_TOKEN  # the token of the message that the loop is handling
         # True while the handler is busy with an attempt that the cluster has cancelled. No new messages are accepted
         # meanwhile.
         self._is_stalled = False
@@ -65,7 +69,7 @@ class Inbox:
     async def open(self, timeout: float) -> None:
         """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + timeout
+        deadline = loop.time() + timeout
         while True:
             self._session = SubscriptionSession(self._client, self._ttl)
             try:
@@ -74,7 +78,7 @@ class Inbox:
                 self._is_closed = False
                 return
             except Unavailable:  # the failed call may have granted a lease, which is left to expire
-                if loop.time() >= end or self._session._is_client_closed:
+                if loop.time() >= deadline or self._session._is_client_closed:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -83,6 +87,7 @@ class Inbox:
         self._is_closed = True
         self._changed.set()
         async with AsyncExitStack() as stack:
+            # Look the session up late, since the background task may still replace it.
             stack.push_async_callback(lambda: self._session.__aexit__(None, None, None))
             if self._reading is not None:
                 self._reading.cancel()
@@ -91,7 +96,7 @@ class Inbox:
             self._assigned = {}
             returns = []
             for token, id_ in assigned.items():
-                error = failure if token == self._current else ""
+                error = failure if token == self._handling_token else ""
                 give_back = partial(self._tasks.fail, id_, token, error, is_released=not error, is_leaving=True)
                 returns.append(until_admitted(give_back))
             # Errors are ignored: revoking the lease releases the messages too
@@ -101,7 +106,7 @@ class Inbox:
 
     def poll(self) -> Message | None:
         """Return the next message if it can start without waiting. A blocking consumer calls this from its thread."""
-        self._current = 0
+        self._handling_token = _NO_TOKEN
         while not (self._is_stalled or self._error or self._session.needs_pause):
             try:
                 attempt, gap = self._buffer.popleft()
@@ -109,11 +114,11 @@ class Inbox:
                 break
             must_wait = gap is not None or must_confirm(attempt)
             message = None if must_wait else _decode(attempt)
-            if not isinstance(message, Message):
+            if not isinstance(message, Message):  # leave it to `next`, which also dead-letters a malformed message
                 self._buffer.appendleft((attempt, gap))
                 break
-            if message.token in self._assigned:
-                self._current = message.token
+            if message.token in self._assigned:  # otherwise it has been reassigned, and is dropped
+                self._handling_token = message.token
                 return message
         return None
 
@@ -122,12 +127,12 @@ class Inbox:
 
         If the consumer raises while handling a message, the message counts as failed. This does not apply to a gap.
         """
-        self._current = 0
+        self._handling_token = _NO_TOKEN
         if not self._is_opened:
             raise RuntimeError("the consumer has not been entered; use it in a `with` block")
 
         while not self._is_closed:
-            if self._session.needs_pause:
+            if self._session.needs_pause:  # the event loop has been blocked, or the lease may have expired
                 await self._session.pause()
                 continue
             self.check_client()
@@ -148,6 +153,7 @@ class Inbox:
         return None
 
     def _keep_receiving(self) -> None:
+        """Start the background task if it is not running, and accept messages again after a stall."""
         if self._reading is None or self._reading.done():
             self._reading = asyncio.create_task(self._read_all())
         if self._is_stalled and self._stream is not None:
@@ -157,7 +163,7 @@ class Inbox:
     async def _start(self, attempt: TaskAttempt, gap: PendingGap | None) -> Message | PendingGap | None:
         """Start an attempt from the buffer. Returns None if its message is malformed or has been reassigned."""
         item = _decode(attempt) if gap is None else gap
-        if isinstance(item, str):
+        if isinstance(item, str):  # why the message is malformed
             await asyncio.shield(self.fail(attempt.task.id, attempt.token, item, is_final=True))
             return None
         if self._stream is None or not self.has(attempt.token):
@@ -174,7 +180,7 @@ class Inbox:
 
         self._session.run_timeout = attempt.task.run_timeout_ms / 1000
         if isinstance(item, Message):
-            self._current = item.token
+            self._handling_token = item.token
             self.is_start_stored = must_confirm(attempt)
         return item
 
@@ -183,7 +189,7 @@ class Inbox:
         error = self._error
         self._error = None
         if error is not None:
-            self._current = 0
+            self._handling_token = _NO_TOKEN
             raise error
 
     def check_client(self) -> None:
@@ -201,14 +207,15 @@ class Inbox:
 
     def handled(self, token: int) -> None:
         """Record that a message's handler has succeeded, so that a later exception is not blamed on the message."""
-        if self._current == token:
-            self._current = 0
+        if self._handling_token == token:
+            self._handling_token = _NO_TOKEN
 
     async def settle(self, tokens: list[int], call: Awaitable[T]) -> T:
         """Await `call`, an acknowledgement. If it is slow, ask the cluster to suspend these messages' run timeouts."""
         if self._stream is None or not self._session.run_timeout:
             return await call
-        timer = asyncio.get_running_loop().call_later(STALL_SECONDS, partial(self._stream.beat, {}, tokens))
+        suspend_timeouts = partial(self._stream.beat, progress={}, stalled=tokens)
+        timer = asyncio.get_running_loop().call_later(STALL_SECONDS, suspend_timeouts)
         try:
             return await call
         finally:
@@ -241,13 +248,14 @@ class Inbox:
     # The background task
 
     async def _read_all(self) -> None:
+        """Read the worker's stream, and continue with a new session whenever the lease has expired."""
         try:
             while True:
                 with suppress(SessionExpired, NotFound):
                     await self._session.run(self._read())
                 self._assigned = {}  # the lease has expired, so these messages were reassigned
                 await self._session.__aexit__(None, None, None)
-                await self.open(inf)
+                await self.open(timeout=inf)
         except Exception as error:  # raised in the consumer's loop
             if not self._session._is_client_closed:
                 self.interrupt(error)
@@ -281,7 +289,7 @@ class Inbox:
                     await self.fail(attempt.task.id, attempt.token, PRUNED, is_final=True)
 
         for token in response.cancelled:
-            if token == self._current:
+            if token == self._handling_token:
                 self._is_stalled = True
                 stream.set_capacity(0)
             if token in self._assigned:

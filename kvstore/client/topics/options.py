@@ -58,7 +58,7 @@ def subscription_request(
 
     subscription = pb.Subscription(name=name, pattern=topic)
     if key or prefix:
-        subscription.key, subscription.range_end = key_range(key, range_end, prefix, False)
+        subscription.key, subscription.range_end = key_range(key, range_end, prefix, from_key=False)
     if retries is not None:
         subscription.retries = int(retries)
     if backoff is not None:
@@ -72,7 +72,7 @@ def subscription_request(
         from_time=nanoseconds(from_time),
         only_new=only_new,
         keep=keep,
-        request_id=0 if keep else secrets.randbits(64),
+        request_id=0 if keep else secrets.randbits(64),  # makes a seek idempotent; 0 means none
     )
 
 
@@ -108,5 +108,6 @@ def _check_start(from_revision: int | None, from_time: object, only_new: bool) -
 def _is_time(value: object) -> bool:
     if isinstance(value, int):
         # Seconds and milliseconds would be read as a time in 1970, and would replay every message.
-        return not 10**9 < value < 10**13
+        is_in_seconds_or_ms = 10**9 < value < 10**13
+        return not is_in_seconds_or_ms
     return isinstance(value, datetime | None)

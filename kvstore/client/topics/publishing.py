@@ -1,4 +1,7 @@
-"""The client's calls that publish to topics and append to event streams."""
+"""The client's calls that publish to topics and append to event streams.
+
+A message with an id is written together with a *marker*: a key for that id, which reveals a repeat until it expires.
+"""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -17,7 +20,7 @@ from kvstore.client.errors import (
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.topics.event_streams import EventStream, VersionConflict
-from kvstore.client.types import Bytes, GetResult, TxnResult
+from kvstore.client.types import Bytes, GetResult, TxnResult, prefix_end
 from kvstore.common import topics
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
 from kvstore.pb.keys_pb2 import TopicsRequest
@@ -90,11 +93,11 @@ class TopicCalls:
     async def _publish_checked(
         self, topic: str, put: PutRequest, id_: str, expected: int | None, timeout: float | None
     ) -> Published:
-        when = [] if expected is None else [txn.version(put.key).equals(expected)]
+        compares = [] if expected is None else [txn.version(put.key).equals(expected)]
         if id_:
-            result = await self._publish_once(topics.id_key(topic, id_), when, put, timeout)
+            result = await self._publish_once(topics.id_key(topic, id_), compares, put, timeout)
         else:
-            result = await self._kv.txn(when, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
+            result = await self._kv.txn(compares, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
         if result.succeeded:
             return Published(result.header.revision, repeated=False)
 
@@ -108,23 +111,24 @@ class TopicCalls:
         raise VersionConflict("the message's key", expected or 0, version)
 
     async def _publish_once(
-        self, marker: bytes, when: list[Compare], put: PutRequest, timeout: float | None
+        self, marker: bytes, compares: list[Compare], put: PutRequest, timeout: float | None
     ) -> TxnResult:
         """Publish the message unless its id is already recorded in the key `marker`, so that a retry is safe."""
         while True:
             lease = await self._id_lease()
             reads = [txn.get(marker)]
-            if when:
+            if compares:
                 reads.append(txn.get(put.key, keys_only=True))
             is_new = txn.version(marker).equals(0)
-            request = txn.txn([is_new, *when], [put, txn.put(marker, lease=lease)], reads)
+            request = txn.txn([is_new, *compares], [put, txn.put(marker, lease=lease)], reads)
             try:
                 return TxnResult.of(await self._calls.repeat(lambda e: e.kv.Txn, request, timeout))
             except NotFound:  # the lease expired while this process was suspended
-                self._marker_lease_until = 0.0
+                self._marker_lease_until = 0.0  # makes `_id_lease` grant a new one
             except QuotaExceeded as error:
-                limit = error.message.partition(";")[0]
-                if not limit.endswith(" keys"):
+                exceeded_limit, _, _ = error.message.partition(";")
+                is_limit_on_keys = exceeded_limit.endswith(" keys")
+                if not is_limit_on_keys:
                     raise
                 raise QuotaExceeded(f"{error.message}; each message id counts as a key for 10 to 20 minutes") from None
 
@@ -152,9 +156,10 @@ class TopicCalls:
         return [name.decode(errors="replace") for name in names]
 
     async def _topics_by_ranges(self, timeout: float | None) -> list[str]:
+        """List the topics by reading the first key of each. The keys are TOPIC_KEYS + "NAME/KEY"."""
         names: list[str] = []
         first = TOPIC_KEYS
-        end = TOPIC_KEYS[:-1] + b"0"
+        end = prefix_end(TOPIC_KEYS)
         while True:
             result = await self._kv.get(first, end, limit=1, keys_only=True, timeout=timeout)
             if not result.kvs:
@@ -162,9 +167,9 @@ class TopicCalls:
 
             key = result.kvs[0].key
             name, _, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
-            if topics.split_key(key) is not None:
+            if topics.split_key(key) is not None:  # the key is a message, and not a marker
                 names.append(name.decode(errors="replace"))
-            first = TOPIC_KEYS + name + b"0"  # skip the rest of this topic: "0" is the character after "/"
+            first = prefix_end(TOPIC_KEYS + name + b"/")  # skip the rest of this topic
 
     async def append(
         self, stream: str, *events: Bytes, expected: int | None = None, timeout: float | None = None

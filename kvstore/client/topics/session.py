@@ -32,12 +32,12 @@ class SubscriptionSession(Session):
 
     def __init__(self, client: KeysAndLeases, ttl: Duration) -> None:
         super().__init__(client, math.ceil(duration_ms("ttl", ttl) / 1000), outlasts_outages=True)
-        self.run_timeout = 0.0  # the handler's run timeout in seconds
+        self.run_timeout = 0.0  # the handler's run timeout in seconds, or 0 if it has none
         self.needs_pause = False  # the next delivery must first await `pause`
-        self._is_pinged = False
+        self._is_ping_pending = False
         self._ran_at = time.monotonic()  # when the handler's loop last ran
         self._renewed_at = self._ran_at
-        self._renewals = 0
+        self._renewals_seen = 0  # how many renewals of `_kept`, the session's keep-alive, have been noticed
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
@@ -59,15 +59,16 @@ class SubscriptionSession(Session):
         self.needs_pause = False
 
     def _is_in_doubt(self) -> bool:
+        """Take note of any new renewal, and return whether the last one is so old that the lease may have expired."""
         assert self._kept is not None
-        if self._renewals != self._kept.renewals:
+        if self._renewals_seen != self._kept.renewals:
             self._renewed_at = time.monotonic()
-            self._renewals = self._kept.renewals
+            self._renewals_seen = self._kept.renewals
         return time.monotonic() - self._renewed_at > TRUSTED_PART * self._kept.ttl
 
     def _receive_ping(self) -> None:
         self._ran_at = time.monotonic()
-        self._is_pinged = False
+        self._is_ping_pending = False
 
     async def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Ping the handler's loop, and renew the lease while a ping is unanswered. Runs on the background loop."""
@@ -76,10 +77,10 @@ class SubscriptionSession(Session):
         second_client = None
         async with AsyncExitStack() as stack:
             while not (self.is_lost or loop.is_closed()):
-                if self._is_in_doubt() or self._is_pinged:
+                if self._is_in_doubt() or self._is_ping_pending:
                     self.needs_pause = True
-                if not self._is_pinged:
-                    self._is_pinged = True
+                if not self._is_ping_pending:
+                    self._is_ping_pending = True
                     loop.call_soon_threadsafe(self._receive_ping)
                 elif self._should_renew(ttl) and self.client._connect_again is not None:
                     if second_client is None:

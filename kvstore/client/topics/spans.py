@@ -8,6 +8,7 @@ from kvstore.client.types import Change, Message
 
 M = TypeVar("M", Message, Change)
 _DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
+_NO_KEY: Final = 0  # no object has this id(), so no open span has this key
 
 
 class _Delivery(NamedTuple):
@@ -29,7 +30,7 @@ class ConsumerSpans:
 
     def __init__(self, attribute: str, name: str) -> None:
         self._attributes = {attribute: name}
-        self._open: dict[int, Span] = {}  # by the id() of the message
+        self._open_spans: dict[int, Span] = {}  # by the id() of the message
 
     def around(self, items: Iterator[M]) -> Iterator[M]:
         return items if tracer() is None else self._around(items)
@@ -38,7 +39,8 @@ class ConsumerSpans:
         return items if tracer() is None else self._around_async(items)
 
     def _around(self, items: Iterator[M]) -> Iterator[M]:
-        self._end(self.leave())
+        abandoned_key = self.leave()  # an earlier loop may have been left with `break`
+        self._end(abandoned_key)
         for item in items:
             self._begin(item)
             yield item
@@ -46,7 +48,8 @@ class ConsumerSpans:
             self._end(id(item))
 
     async def _around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
-        self._end(self.leave())
+        abandoned_key = self.leave()  # an earlier loop may have been left with `break`
+        self._end(abandoned_key)
         async for item in items:
             self._begin(item)
             yield item
@@ -71,38 +74,39 @@ class ConsumerSpans:
         key = id(item)
         self._end(key)
         span = start_processing(message.topic, message.topic, message.headers, attributes)
-        self._open[key] = span
+        self._open_spans[key] = span
         context.attach(context.set_value(_DELIVERY, _Delivery(self, key, span, outer_context)))
 
     def _end(self, key: int) -> None:
-        if (span := self._open.pop(key, None)) is not None:
+        if (span := self._open_spans.pop(key, None)) is not None:
             span.end()
 
     def leave(self) -> int:
-        """If one of these spans is current, restore the context from before it, and return its key.
+        """If one of these spans is current, restore the context from before it, and return its key, or else _NO_KEY.
 
         OpenTelemetry's `detach` would fail if the loop has moved to another thread or task since `attach`.
         """
         if tracer() is None:
-            return 0
+            return _NO_KEY
         from opentelemetry import context, trace
 
         delivery = context.get_value(_DELIVERY)
         if not isinstance(delivery, _Delivery):
-            return 0
+            return _NO_KEY
         if delivery.owner is not self or delivery.span is not trace.get_current_span():
-            return 0
+            return _NO_KEY
         context.attach(delivery.outer_context)
         return delivery.key
 
     def failed(self, item: Message | Change, error: BaseException | str) -> None:
-        if (span := self._open.get(id(item))) is not None:
+        if (span := self._open_spans.get(id(item))) is not None:
             set_error(span, error)
 
     def close(self, error: BaseException | None) -> None:
         """End all spans. `error` is what the loop's body has raised."""
-        span = self._open.get(self.leave())
+        current_key = self.leave()
+        span = self._open_spans.get(current_key)
         if span is not None and isinstance(error, Exception):
             set_error(span, error)
-        for key in list(self._open):
+        for key in list(self._open_spans):
             self._end(key)

@@ -1,8 +1,13 @@
 """Converts the keys, values and ranges that callers give to the bytes of a request."""
 
-from typing import TypeAlias, cast
+from typing import Final, TypeAlias, cast
 
 Bytes: TypeAlias = str | bytes  # str is encoded as UTF-8
+
+# The special values of a range in etcd's API
+_SINGLE_KEY: Final = b""
+_NO_UPPER_BOUND: Final = b"\0"
+_SMALLEST_KEY: Final = b"\0"  # a key cannot be empty
 
 
 def to_bytes(data: Bytes) -> bytes:
@@ -24,8 +29,8 @@ def prefix_end(prefix: bytes) -> bytes:
     """Return the first key after all keys with this prefix, or a NUL byte (no upper bound) if there is none."""
     stem = prefix.rstrip(b"\xff")
     if not stem:
-        return b"\0"
-    return stem[:-1] + bytes([stem[-1] + 1])
+        return _NO_UPPER_BOUND
+    return stem[:-1] + bytes([stem[-1] + 1])  # b"abc" becomes b"abd"
 
 
 def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
@@ -37,9 +42,9 @@ def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool)
     if range_end is not None:
         return first, to_bytes(range_end)
     if not (prefix or from_key):
-        return first, b""
+        return first, _SINGLE_KEY
     if not first:
-        return b"\0", b"\0"  # all keys: "\0" is the first one, since a key cannot be empty
+        return _SMALLEST_KEY, _NO_UPPER_BOUND
     if prefix:
         return first, prefix_end(first)
-    return first, b"\0"
+    return first, _NO_UPPER_BOUND

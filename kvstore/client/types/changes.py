@@ -57,7 +57,7 @@ class Change:
             message.user,
             message.request_id,
             message.sub,
-            tuple(map(TtlChange.of, message.ttl_changes[:])),
+            tuple(map(TtlChange.of, message.ttl_changes[:])),  # slicing a protobuf list is faster than iterating
         )
 
 
@@ -70,7 +70,7 @@ class _LazyChange:
 
         def __getattr__(self, name: str) -> Change:
             if name != "change":
-                return object.__getattribute__(self, name)
+                return object.__getattribute__(self, name)  # raises the usual AttributeError
             from kvstore.pb import history_pb2
 
             change = Change.of(history_pb2.Change.FromString(self._encoded_change))
@@ -103,7 +103,7 @@ class Message(_LazyChange):
         change = attempt.change
         kv = change.event.kv
         message = cls._of_key(None, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
-        object.__delattr__(message, "change")
+        object.__delattr__(message, "change")  # the first access then goes to `_LazyChange.__getattr__`
         # Keep the change as bytes, because the protobuf object would keep the whole response in memory.
         object.__setattr__(message, "_encoded_change", change.SerializeToString())
         return message

@@ -64,6 +64,7 @@ class GetResult:
 
     @classmethod
     def of(cls, message: rpc_pb2.RangeResponse) -> GetResult:
+        # Slicing a protobuf list is faster than iterating over it.
         return cls(Header.of(message.header), tuple(map(KeyValue.of, message.kvs[:])), message.more, message.count)
 
 

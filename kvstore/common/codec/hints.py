@@ -1,4 +1,4 @@
-"""Inspects type annotations."""
+"""Inspects type annotations. A `hint` is an annotation such as `list[int]`, and its `kind` is the bare `list`."""
 
 import dataclasses
 import sys
@@ -12,6 +12,7 @@ from kvstore.common.codec.models import is_model
 
 _JSON: Final = (str, int, float, bool, NoneType, list, dict, object, Any)
 SEQUENCES: Final = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
+# For each annotation of a set, the class of the decoded value
 SETS: Final[dict[Any, type]] = {set: set, frozenset: frozenset, abc.Set: set, abc.MutableSet: set}
 MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping)
 UNIONS: Final = (Union, UnionType)
@@ -23,6 +24,7 @@ VALUE_FIELD: Final = "$value"
 def resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
     """Evaluate an annotation. If that fails, as for a name that is imported under TYPE_CHECKING, return `Any`."""
     try:
+        # `get_type_hints` takes only an object that has annotations, so make one.
         return get_type_hints(SimpleNamespace(__annotations__={"value": annotation}), namespace)["value"]
     except Exception:  # an annotation can be any expression
         return Any
@@ -46,7 +48,7 @@ def unwrap(hint: Any) -> tuple[Any, Any]:
     """Return the type behind any aliases, and that type without its parameters."""
     if isinstance(hint, NewType):
         return unwrap(hint.__supertype__)
-    if type(hint).__name__ == "TypeAliasType":
+    if type(hint).__name__ == "TypeAliasType":  # a `type X = ...` statement; Python 3.11 lacks the class
         return unwrap(resolve(hint.__value__, {}))
     return hint, get_origin(hint) or hint
 
@@ -68,13 +70,14 @@ def field_hints(hint: Any) -> dict[str, Any]:
     fields = {}
     for base in reversed(kind.__mro__):
         module = sys.modules.get(base.__module__)
-        namespace = {**getattr(module, "__dict__", {}), base.__name__: base}
+        namespace = {**getattr(module, "__dict__", {}), base.__name__: base}  # a class may refer to itself
         for name, annotation in getattr(base, "__annotations__", {}).items():
             fields[name] = _substitute(resolve(annotation, namespace), type_arguments)
     return fields
 
 
 def _substitute(hint: Any, type_arguments: Mapping[Any, Any]) -> Any:
+    """Replace the type variables in an annotation: with {T: int}, `list[T]` becomes `list[int]`."""
     if isinstance(hint, TypeVar):
         return type_arguments.get(hint, Any)
     if not get_origin(hint):

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvstore.common.codec.hints import VALUE_FIELD
 
+# A JSON key that may have been a number, a bool or None, such as `"12":` or `"null":`.
 _CONVERTED_KEY: Final = re.compile(r'"(?:[-\d][-+.e\d]*|true|false|null|NaN|-?Infinity)":')
 
 
@@ -15,39 +16,44 @@ def unique_dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     """Return a dict of the pairs. Raises ValueError if two of them have the same key."""
     result = dict(pairs)
     if len(result) < len(pairs):
-        ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
+        counts = Counter(key for key, _ in pairs)
+        key, _count = counts.most_common(1)[0]
         raise ValueError(f"two keys of a dict would both become {key!r}")
     return result
 
 
 def check_keys(text: str, data: Any = None) -> bool:
-    """Return whether `data` has a key that its JSON `text` has as text. Raises ValueError if two keys became one."""
+    """Return whether encoding `data` as the JSON `text` has turned a dict key into a str, as 1 into "1".
+
+    Raises ValueError if two keys of a dict have thereby become the same.
+    """
     if not _CONVERTED_KEY.search(text):  # parse only if a key may have been converted to text, which is rare
         return False
-    json.loads(text, object_pairs_hook=unique_dict)
-    return _has_other_key(data)
+    json.loads(text, object_pairs_hook=unique_dict)  # parsed only so that the hook raises for a duplicate
+    return _has_non_str_key(data)
 
 
-def _has_other_key(data: Any) -> bool:
+def _has_non_str_key(data: Any) -> bool:
     """Return whether any dict within `data` has a key that is not a str."""
     if isinstance(data, dict):
         if not all(isinstance(key, str) for key in data):
             return True
-        return any(map(_has_other_key, data.values()))
+        return any(map(_has_non_str_key, data.values()))
     if isinstance(data, list | tuple):
-        return any(map(_has_other_key, data))
+        return any(map(_has_non_str_key, data))
     return False
 
 
 def skipped_fields(data: Any, value: Any) -> set[str]:
     """Return the fields in `data` that the dataclasses in the decoded `value` do not have."""
     skipped: set[str] = set()
-    if data is value:
+    if data is value:  # decoding has converted nothing
         return skipped
 
     if isinstance(data, dict) and dataclasses.is_dataclass(value):
         names = {field.name for field in dataclasses.fields(value)}
-        for name, item in data.get(VALUE_FIELD, data).items():
+        fields = data.get(VALUE_FIELD, data)  # the value of a union may be wrapped, with the name of its type
+        for name, item in fields.items():
             if name in names:
                 skipped |= skipped_fields(item, getattr(value, name))
             else:

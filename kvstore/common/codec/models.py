@@ -14,7 +14,7 @@ def is_model(kind: type) -> bool:
 def encode_model(value: Any, kind: type[Any]) -> Any:
     """Return JSON data from which `kind` restores the model. Raises an exception if the model does not round-trip."""
     errors: list[Exception] = []
-    unset = _unset(value)
+    unset = _unset_fields(value)
     for by_alias in (True, False):  # a model may reject the aliases that it writes, so also try field names
         text = value.model_dump_json(by_alias=by_alias, round_trip=True, exclude=unset or None)
         if _MASKED in text and "Secret" in repr(value):
@@ -37,7 +37,7 @@ def _parts(value: Any) -> dict[Any, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _unset(value: Any) -> dict[Any, Any]:
+def _unset_fields(value: Any) -> dict[Any, Any]:
     """Return a pydantic `exclude` argument that omits unset fields whose default is None, so that they stay unset.
 
     Fields with other defaults are sent. Such a default may select the type within a union, or may have a different
@@ -46,14 +46,14 @@ def _unset(value: Any) -> dict[Any, Any]:
     parts = _parts(value)
     exclude: dict[Any, Any] = {}
     for key, part in parts.items():
-        nested = _unset(part)
+        nested = _unset_fields(part)
         if nested:
             exclude[key] = nested
     if not is_model(type(value)):
         return exclude
 
     kind = type(value)
-    if kind.__pydantic_root_model__:
+    if kind.__pydantic_root_model__:  # its JSON is that of its only field, `root`
         return dict(exclude.get("root", {}))
 
     for name, field in kind.model_fields.items():

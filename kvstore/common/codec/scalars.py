@@ -32,7 +32,7 @@ def decode_scalar(data: Any, kind: type[Any]) -> Any:
     if kind in (bytes, bytearray) and isinstance(data, dict):
         return kind(b64decode(data[_BYTES], validate=True))
     if issubclass(kind, Enum):
-        return kind(tuple(data) if isinstance(data, list) else data)
+        return kind(tuple(data) if isinstance(data, list) else data)  # JSON has turned a tuple into a list
     if issubclass(kind, datetime | date | time):
         return kind.fromisoformat(data)
     if issubclass(kind, timedelta):

@@ -1,6 +1,8 @@
 """Converts a value whose sender and receiver both know its annotation.
 
 `hint` is an annotation such as `list[int]`, and `kind` is that annotation without its parameters, such as `list`.
+
+A *plain* type needs no conversion. A *record* is a dataclass or a pydantic model.
 """
 
 import dataclasses
@@ -32,8 +34,9 @@ from kvstore.common.codec.losses import unique_dict
 from kvstore.common.codec.models import encode_model
 from kvstore.common.codec.scalars import decode_scalar, encode_scalar
 
-_KEY: Final = "$key"  # wraps a dict key that would otherwise be decoded as a str
-_WRAPPED_KEY: Final = f'{{"{_KEY}":'
+# If a dict's keys may be str or another type, 1 and "1" must stay apart. So 1 becomes the text '{"$key": 1}'.
+_KEY: Final = "$key"
+_WRAPPED_KEY_PREFIX: Final = f'{{"{_KEY}":'
 
 
 _Convert = Callable[[Any, Any], Any]  # `encode` or `decode`
@@ -68,11 +71,11 @@ def decode(data: Any, hint: Any) -> Any:
     if is_record(kind):
         return _decode_record(data, hint, kind)
 
-    items = _convert_items(decode, data, hint, kind)
+    items = _convert_items(decode, data, hint, kind)  # a scalar passes through unchanged
     is_set_or_tuple = kind in SETS or issubclass(kind, tuple)
     if is_set_or_tuple and isinstance(data, list):
         return _set_or_tuple(items, kind)
-    return decode_scalar(items, kind)
+    return decode_scalar(items, kind)  # a list or a dict passes through unchanged
 
 
 def _decode_literal(data: Any, hint: Any) -> Any:
@@ -97,7 +100,8 @@ def _convert_items(convert: _Convert, value: Any, hint: Any, kind: type) -> Any:
     has_fixed_length = issubclass(kind, tuple) and ... not in arguments
     if has_fixed_length:
         declared = field_hints(hint).values() if _is_named_tuple(kind) else arguments
-        return list(map(convert, value, chain(declared, repeat(Any))))
+        item_hints = chain(declared, repeat(Any))  # surplus items are left unchanged
+        return list(map(convert, value, item_hints))
     if kind in (tuple, *SEQUENCES, *SETS):
         item_hint = arguments[0] if arguments else Any
         return [convert(item, item_hint) for item in value]
@@ -108,6 +112,7 @@ def _dict_items(convert: _Convert, value: dict[Any, Any], hint: Any, kind: type)
     arguments = get_args(hint)
     if kind in MAPPINGS and arguments:
         convert_key = encode_key if convert is encode else _decode_key
+        # The arguments are the key's type and the value's type.
         pairs = [(convert_key(key, arguments[0]), convert(item, arguments[1])) for key, item in value.items()]
         return unique_dict(pairs)
 
@@ -136,7 +141,7 @@ def encode_key(key: Any, hint: Any) -> Any:
     data = encode(key, hint)
     is_text = isinstance(data, str)
     if _is_union_with_str(hint):
-        if is_text and not data.startswith(_WRAPPED_KEY):
+        if is_text and not data.startswith(_WRAPPED_KEY_PREFIX):
             return data
         return json.dumps({_KEY: data})
     if is_text:
@@ -152,14 +157,15 @@ def encode_key(key: Any, hint: Any) -> Any:
 def _decode_key(text: str, hint: Any) -> Any:
     """Decode a dict key. JSON turns all keys into text, so a key of another type has to be parsed first."""
     if _is_union_with_str(hint):
-        data = json.loads(text)[_KEY] if text.startswith(_WRAPPED_KEY) else text
+        data = json.loads(text)[_KEY] if text.startswith(_WRAPPED_KEY_PREFIX) else text
         return decode(data, hint)
 
     hint, kind = unwrap(hint)
-    if kind in (int, float, bool, bytes, tuple, frozenset, timedelta, *UNIONS):
+    if kind in (int, float, bool, bytes, tuple, frozenset, timedelta, *UNIONS):  # such a key is usually JSON in text
         with suppress(ValueError):
             return decode(json.loads(text), hint)
 
+    # Other keys are usually plain text, such as a date. Some are still JSON, such as an enum of numbers.
     try:
         return decode(text, hint)
     except (ValueError, TypeError) as error:
@@ -172,6 +178,7 @@ def _decode_key(text: str, hint: Any) -> Any:
 
 
 def _encode_record(value: Any, hint: Any, kind: type) -> Any:
+    # For pydantic, `Page[int]` is a subclass of `Page`. An instance of the plain `Page` is accepted for it.
     generic_model = getattr(kind, "__pydantic_generic_metadata__", {}).get("origin")
     if type(value) not in (kind, generic_model):
         raise TypeError(f"a {type(value).__name__} would arrive as a {kind.__name__}; name its class in the annotation")
@@ -211,7 +218,7 @@ def _encode_union(value: Any, members: list[Any]) -> Any:
         return encode(value, members[0])
     for member in members:
         with suppress(Exception):  # the value is not of this type
-            data = json.loads(json.dumps(encode(value, member)))
+            data = json.loads(json.dumps(encode(value, member)))  # the data as the receiver will see it
             if _is_same(decode(data, member), value):
                 if _is_same(_decode_union(data, members), value):
                     return data
@@ -229,9 +236,10 @@ def _is_same(arrived: Any, value: Any) -> bool:
 
 
 def _decode_union(data: Any, members: list[Any]) -> Any:
+    """Decode as the type in the data's tag. Without a tag, prefer a plain type, and then the first that fits."""
     if isinstance(data, dict) and data.keys() == {TYPE_FIELD, VALUE_FIELD}:
         named = [member for member in members if type_name(member) == data[TYPE_FIELD]]
-        members = named or members
+        members = named or members  # an unknown name is ignored
         data = data[VALUE_FIELD]
     if len(members) == 1:
         return decode(data, members[0])
@@ -243,6 +251,6 @@ def _decode_union(data: Any, members: list[Any]) -> Any:
     for member in members:
         with suppress(Exception):  # the data is not of this type
             value = decode(data, member)
-            if value is not data:
+            if value is not data:  # `decode` may also return data of another type unchanged
                 return value
     return data

@@ -10,10 +10,15 @@ from kvstore.common.codec.typed import decode, encode, encode_key
 
 
 def dump_untyped(value: Any, hint: Any = None) -> bytes:
-    """Return JSON for a receiver that chooses the type. A final space, which parsers skip, marks converted keys."""
+    """Return JSON for a receiver that chooses the type. `hint` is that type, if the sender knows it.
+
+    If JSON has turned a dict key into a str, a space is appended. Parsers skip it, and `key_warning` looks for it.
+    """
     data = encode_untyped(value) if hint is None else encode_tagged(value, hint)
     text = json.dumps(data, separators=(",", ":"))
-    if check_keys(text, [data, value]):
+    # Search the original value too, since encoding may already have turned some keys into text.
+    has_converted_keys = check_keys(text, [data, value])
+    if has_converted_keys:
         text += " "
     return text.encode()
 
@@ -60,7 +65,7 @@ def decode_untagged(data: Any, hint: Any) -> Any:
     for record in records:
         with suppress(Exception):  # the data is not of this type
             value = decode(data, record)
-            if encode_untyped(value) == data:
+            if encode_untyped(value) == data:  # no field was dropped or filled in
                 matches.append(value)
 
     if not matches:
@@ -72,6 +77,7 @@ def decode_untagged(data: Any, hint: Any) -> Any:
 
 
 def _records_in_union(hint: Any) -> list[Any]:
+    """Return the dataclasses and pydantic models in a union. The list is empty for any other annotation."""
     union, kind = unwrap(hint)
     if kind not in UNIONS:
         return []

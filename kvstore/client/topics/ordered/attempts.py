@@ -4,6 +4,10 @@ If the subscription has `retries`, a key stores the counts and an "active" flag.
 still set, its predecessor crashed. Acknowledgements are batched, so the change that caused the crash is unknown. The
 new subscriber therefore records each of the next changes before delivering it. Only a crash during a recorded change
 counts as a failed attempt. Without a crash or a failure, nothing is written per change.
+
+The key holds JSON, in which REVISION and SUB (a position in the revision) are the offset of a change:
+
+    {"is_active": true, "started": [REVISION, SUB], "failures": [[REVISION, SUB, the fields of `Failure`...], ...]}
 """
 
 import json
@@ -33,27 +37,27 @@ class Failure(NamedTuple):
 
 @final
 class Attempts:
-    """The failed attempts of the changes after the offset, during one turn."""
+    """The failed attempts of the changes after the offset, during one turn (a subscriber's hold of the lock)."""
 
     def __init__(self, turn: Turn, source: Subscription) -> None:
         self.failures: dict[Offset, Failure] = {}
         self._turn = turn
         self._source = source
         self._key = attempts_key(source.name)
-        self._is_stored = source.HasField("retries")
+        self._has_retry_limit = source.HasField("retries")  # without a limit, the counts are kept only in memory
         self._started: Offset | None = None  # the change whose start is recorded in the cluster
-        self._suspects = 0
+        self._suspects_left = 0  # after a crash, how many more changes get their start recorded
         # When the last attempt failed. After a takeover, the backoff counts from this subscriber's start.
         self._failed_at = time.monotonic()
 
     @property
     def is_idle(self) -> bool:
         """Whether the next change can be delivered without calling `start`."""
-        return not (self.failures or self._suspects or self._started)
+        return not (self.failures or self._suspects_left or self._started)
 
     async def open(self) -> None:
         """Take over the counts of the previous subscriber, and mark this one as active."""
-        if not self._is_stored:
+        if not self._has_retry_limit:
             return
         session = self._turn.session
         result = await session.retry(lambda: session.client.get(self._key))
@@ -70,7 +74,7 @@ class Attempts:
         self.failures = failures
 
         if record["is_active"]:  # the previous subscriber has crashed
-            self._suspects = SUSPECTS_MAX
+            self._suspects_left = SUSPECTS_MAX
         if record["started"]:
             revision, sub = record["started"]
             self._count((revision, sub), SUBSCRIBER_GONE, is_final=False)
@@ -83,11 +87,11 @@ class Attempts:
         """Record that a change is about to be delivered, if it has failed before or may have caused a crash."""
         revision, _ = offset
         if revision > self._turn.first_revision:
-            self._suspects = 0  # this change was made after the crash, so it cannot have caused the crash
+            self._suspects_left = 0  # this change was made after the crash, so it cannot have caused the crash
 
-        is_suspect = self._suspects > 0 or offset in self.failures
-        if self._is_stored and is_suspect:
-            self._suspects = max(self._suspects - 1, 0)
+        is_suspect = self._suspects_left > 0 or offset in self.failures
+        if self._has_retry_limit and is_suspect:
+            self._suspects_left = max(self._suspects_left - 1, 0)
             self._started = offset
             await self._store()
 
@@ -97,7 +101,7 @@ class Attempts:
             await self._turn.flush()
             started = self._started
             self._started = None
-            if started > self._turn.offset:
+            if started > self._turn.offset:  # for a committed change, a leftover record is harmless
                 await self._store()
         self._forget_committed()
 
@@ -117,7 +121,7 @@ class Attempts:
             return failure.delay
         first = self._source.backoff_ms or BACKOFF_MS
         longest = self._source.backoff_max_ms or BACKOFF_MAX_MS
-        doublings = min(failure.attempts - 1, 40)
+        doublings = min(failure.attempts - 1, 40)  # more would only make a huge number
         return min(first << doublings, longest) / 1000
 
     def _count(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
@@ -125,7 +129,7 @@ class Attempts:
         if offset in self.failures:
             attempts += self.failures[offset].attempts
 
-        has_no_retries_left = self._is_stored and attempts > self._source.retries
+        has_no_retries_left = self._has_retry_limit and attempts > self._source.retries
         if is_final or has_no_retries_left:
             failure = Failure(attempts, error, is_dead_letter=True, delay=delay)
         else:
@@ -137,7 +141,7 @@ class Attempts:
         self.failures = {offset: failure for offset, failure in self.failures.items() if offset > self._turn.offset}
 
     async def _store(self, *, is_active: bool = True) -> None:
-        if self._is_stored:
+        if self._has_retry_limit:
             self._forget_committed()
             failures = [[*offset, *failure] for offset, failure in self.failures.items()]
             value = json.dumps({"is_active": is_active, "started": self._started, "failures": failures})

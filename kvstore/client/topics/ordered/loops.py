@@ -26,10 +26,10 @@ class LoopGuard:
         self._lock = threading.Lock()
         self._owner: asyncio.Task[Any] | threading.Thread | None = None
         # A weak reference to the generator, which is freed when its `for` loop is left.
-        self._loop: Callable[[], object] = lambda: None
+        self._generator_ref: Callable[[], object] = lambda: None
 
-    def admit(self, loop: G, task: "asyncio.Task[Any] | None" = None) -> G:
-        """Record that `task` (or this thread, if it is None) iterates with the generator `loop`, and return `loop`.
+    def admit(self, generator: G, task: "asyncio.Task[Any] | None" = None) -> G:
+        """Record that `task` (or this thread, if it is None) iterates with `generator`, and return `generator`.
 
         Raises RuntimeError if another task or thread is still iterating.
         """
@@ -37,13 +37,14 @@ class LoopGuard:
         with self._lock:
             if owner is not self._owner and self._is_reading():
                 raise RuntimeError(SHARED)
-            self._loop = weakref.ref(loop)
+            self._generator_ref = weakref.ref(generator)
             self._owner = owner
-        return loop
+        return generator
 
     def _is_reading(self) -> bool:
-        generator = self._loop()
-        frame = getattr(generator, "gi_frame", None) or getattr(generator, "ag_frame", None)  # None once it has ended
+        generator = self._generator_ref()
+        # A plain generator has `gi_frame`, and an async one `ag_frame`. Either is None once the generator has ended.
+        frame = getattr(generator, "gi_frame", None) or getattr(generator, "ag_frame", None)
         if self._owner is None or frame is None:
             return False
         if isinstance(self._owner, threading.Thread):

@@ -12,6 +12,7 @@ from kvstore.client.errors import MessagesPruned
 from kvstore.client.history import CaughtUp
 from kvstore.client.logs import Logger
 from kvstore.client.topics.gaps import follow_past_gaps
+from kvstore.client.topics.ordered.turn import NO_OFFSET
 from kvstore.client.types import Change
 from kvstore.common.offsets import Offset, next_revision
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
@@ -34,8 +35,8 @@ class ChangeReader:
         self.error: Exception | None = None  # the error that stopped reading; it is raised after `pending` is delivered
         self.backlog_end: Offset | None = None  # the last change that existed when reading began, once it is known
         self._calls = calls
-        self._last = after
-        self._changed = changed
+        self._last_offset = after  # of the newest change that has been read
+        self._changed = changed  # wakes the subscriber
         self._has_room = asyncio.Event()
         source = request.subscription
         self._name = source.name
@@ -45,7 +46,7 @@ class ChangeReader:
 
         self._reads_topics = bool(source.pattern)
         self._request = FollowRequest(key=source.key, range_end=source.range_end)
-        if after == (0, 0):
+        if after == NO_OFFSET:
             self._request.from_revision = request.from_revision
             self._request.from_time = request.from_time
         else:
@@ -67,17 +68,18 @@ class ChangeReader:
             self._changed.set()
 
     async def _follow(self) -> None:
-        async with aclosing(follow_past_gaps(self._calls, self._name, self._request, self._last)) as lists:
+        async with aclosing(follow_past_gaps(self._calls, self._name, self._request, self._last_offset)) as lists:
             async for items in lists:
                 if isinstance(items, MessagesPruned):
                     await self._wait_for_room()
                     self.gap = items
                     self._changed.set()
-                elif isinstance(items[0], CaughtUp):
-                    self.backlog_end = self.backlog_end or self._last
+                elif isinstance(items[0], CaughtUp):  # this marker comes in a list of its own
+                    if self.backlog_end is None:
+                        self.backlog_end = self._last_offset
                 elif changes := self._select(items):
                     await self._wait_for_room()
-                    self._last = changes[-1].revision, changes[-1].sub
+                    self._last_offset = changes[-1].revision, changes[-1].sub
                     self.pending.extend(changes)
                     self._changed.set()
 
@@ -92,10 +94,11 @@ class ChangeReader:
         # A subscriber to all keys must not see its own commits.
         changes = [change for change in changes if not change.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
 
-        last_revision, _ = self._last
-        if changes and changes[0].revision <= last_revision:
-            changes = [change for change in changes if (change.revision, change.sub) > self._last]
+        last_revision, _ = self._last_offset
+        if changes and changes[0].revision <= last_revision:  # a new stream repeats the start of a revision
+            changes = [change for change in changes if (change.revision, change.sub) > self._last_offset]
         if self._reads_topics:
+            # Most changes have no request id, so testing it first saves a call.
             changes = [change for change in changes if not (change.request_id and _is_reclaimed(change))]
         if self._pattern is not None:
             changes = [change for change in changes if _has_topic(change, self._pattern)]
@@ -118,4 +121,5 @@ def _has_topic(change: Change, pattern: re.Pattern[str]) -> bool:
 
 
 def _is_reclaimed(change: Change) -> bool:
+    """Whether the cluster itself has deleted a topic's key to free space. Such a change is not a message."""
     return change.event.type == "DELETE" and is_reclaim(change.user, change.request_id)

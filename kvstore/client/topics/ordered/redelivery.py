@@ -24,7 +24,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 
 log = Logger(__name__)
 
-REFUSED_SECONDS: Final = 5.0
+REFUSED_SECONDS: Final = 5.0  # the pause before a stream that has failed is opened again
 
 
 @final
@@ -39,7 +39,7 @@ class Redelivery:
         self._turn = turn
         self._tasks = tasks
         self._queue = SUBSCRIPTION_QUEUE + name
-        self._stream = tasks.work(turn.session.lease, [self._queue], 1, reports_starts=True)
+        self._stream = tasks.work(turn.session.lease, [self._queue], capacity=1, reports_starts=True)
 
     async def watch(self) -> None:
         """Receive assignments. Run this in the background."""
@@ -48,7 +48,7 @@ class Redelivery:
                 async for response in self._stream:
                     await self._receive(response)
             await asyncio.sleep(REFUSED_SECONDS)
-            self._stream = self._tasks.work(self._turn.session.lease, [self._queue], 1, reports_starts=True)
+            self._stream = self._tasks.work(self._turn.session.lease, [self._queue], capacity=1, reports_starts=True)
 
     async def _receive(self, response: TaskWorkResponse) -> None:
         if response.HasField("is_paused"):
@@ -62,12 +62,12 @@ class Redelivery:
             await self.fail("cancelled")
 
     async def take(self) -> Change | None:
-        """Return the waiting change, or None if it cannot be delivered."""
+        """Start the attempt of the waiting change, and return the change. Returns None if it cannot be delivered."""
         assert self.waiting is not None
         self._attempt = self.waiting
         self.waiting = None
         self.change = None
-        self.is_held = True
+        self.is_held = True  # set first, since `fail` does nothing otherwise
         if not self._attempt.HasField("change"):
             log.warning("dead-lettering a message", id=self._attempt.task.id, reason=PRUNED)
             await self.fail(PRUNED, is_final=True)

@@ -1,4 +1,12 @@
-"""Delivers an ordered subscription's changes and records their outcomes, while this subscriber holds the lock."""
+"""Delivers an ordered subscription's changes and records their outcomes, while this subscriber holds the lock.
+
+That time is the subscriber's *turn*. A change's *offset* is its revision and its position (`sub`) in that revision.
+Committing an offset also commits all earlier changes. A *gap* stands for changes that were pruned before they were
+read.
+
+Changes have two sources. `ChangeReader` reads them from the history, in order. `Redelivery` receives the dead letters
+that a user has retried, which are acknowledged as tasks and never move the offset.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -47,35 +55,40 @@ class Subscriber:
     def __init__(
         self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
     ) -> None:
-        """`request` holds the stored subscription, whose ID is 0 if the subscription is not registered."""
+        """Start watching the lock, and receiving retried dead letters.
+
+        request: holds the stored subscription, whose ID is 0 if the cluster has not registered it.
+        is_first: this is the program's first turn, so it holds no changes from an earlier one.
+        """
         self.turn = turn
         self._calls = calls
         self._request = request
-        self._source = request.subscription
-        self._attempts = Attempts(turn, self._source)
-        self._redelivery = Redelivery(turn, tasks, self._source.name)
+        self._subscription = request.subscription
+        self._is_registered = self._subscription.id != 0
+        self._attempts = Attempts(turn, self._subscription)
+        self._redelivery = Redelivery(turn, tasks, self._subscription.name)
         self._reader: ChangeReader | None = None
 
-        self._delivered = turn.offset  # the offset of the last change that was delivered
-        self._previous = turn.offset  # the offset of the change before that one
+        self._delivered_offset = turn.offset  # the offset of the last change that was delivered
+        self._previous_offset = turn.offset  # the offset of the change before that one
         self._handling: Change | None = None  # the last delivered change, until it is acknowledged or has failed
         # True once delivery has restarted from an earlier offset. Changes that were delivered before the restart must
         # then not be committed.
         self._has_gone_back = not is_first
-        self._dead_letter: Offset | None = None  # the offset of the newest dead letter
-        self._refused: set[Offset] = set()  # the changes whose `done` has failed, until they are dealt with
+        self._dead_letter_offset: Offset | None = None  # the offset of the newest dead letter
+        self._refused_offsets: set[Offset] = set()  # the uncommitted changes for which `done` has returned False
         # The offset at which this subscriber regained the lock. Changes up to it can no longer be committed.
-        self._floor = NO_OFFSET if is_first else turn.offset
+        self._regained_at_offset = NO_OFFSET if is_first else turn.offset
 
-        self._run_timeout = self._source.run_timeout_ms / 1000
+        self._run_timeout = self._subscription.run_timeout_ms / 1000  # 0 means no limit
         turn.session.run_timeout = self._run_timeout
-        turn.is_paused = self._source.queue.paused
-        self._timer: asyncio.Task[None] | None = None
-        self._expiring: asyncio.Task[None] | None = None  # the task that handles a run timeout, once it has fired
+        turn.is_paused = self._subscription.queue.paused
+        self._timer: asyncio.Task[None] | None = None  # enforces the run timeout of the change being handled
+        self._fired_timer: asyncio.Task[None] | None = None  # that task once it has fired; `_stop_timer` then spares it
 
         self._lock_watch = asyncio.create_task(turn.watch())  # completes when the lock is lost
         self._background = [self._lock_watch]
-        if self._source.id:
+        if self._is_registered:
             self._background.append(asyncio.create_task(self._redelivery.watch()))
 
     async def open(self) -> None:
@@ -88,8 +101,8 @@ class Subscriber:
             # Ignore a failed commit: the next subscriber receives the uncommitted changes again.
             with suppress(TimeoutError, ClientError):
                 async with asyncio.timeout(self._calls.timeout):
-                    if self._expiring is not None:
-                        await self._expiring
+                    if self._fired_timer is not None:
+                        await self._fired_timer
                     await self.turn.flush()
                     if error and self._handling is not None:
                         await self.failed(self._handling, error, is_final=False)
@@ -108,7 +121,7 @@ class Subscriber:
     def is_caught_up(self) -> bool:
         if self._reader is None or self._reader.backlog_end is None:
             return False
-        return self._delivered >= self._reader.backlog_end
+        return self._delivered_offset >= self._reader.backlog_end
 
     # Delivering
 
@@ -128,9 +141,9 @@ class Subscriber:
         return self._deliver(reader.pending.popleft())
 
     def _deliver(self, change: Change) -> Change:
-        self._previous = self._delivered
+        self._previous_offset = self._delivered_offset
         self._handling = change
-        self._delivered = change.event.kv.mod_revision, change.sub
+        self._delivered_offset = change.event.kv.mod_revision, change.sub  # `_offset`, inlined for speed
         return change
 
     async def restart(self) -> None:
@@ -138,7 +151,7 @@ class Subscriber:
         if self._reader is not None:
             await self.turn.flush()
             # Reuse the reader if possible, because a program that polls with a timeout restarts often.
-            if self._delivered != self.turn.offset or self._reader.error is not None:
+            if self._delivered_offset != self.turn.offset or self._reader.error is not None:
                 await self._read_after(self.turn.offset)
 
     async def next(self) -> Change | MessagesPruned | None:
@@ -147,16 +160,16 @@ class Subscriber:
         The same gap is returned until `pass_gap` is called.
         """
         self._stop_timer()
-        if self._expiring is not None:
-            await asyncio.wait([self._expiring])
+        if self._fired_timer is not None:
+            await asyncio.wait([self._fired_timer])
 
         self._handling = None
         await self._attempts.finish()
         while not self.turn.is_over:
             self.turn.changed.clear()
             if self._reader is None:
-                self._reader = ChangeReader(self._calls, self._request, self._delivered, self.turn.changed)
-            if self.turn.session.needs_pause:
+                self._reader = ChangeReader(self._calls, self._request, self._delivered_offset, self.turn.changed)
+            if self.turn.session.needs_pause:  # the event loop has been blocked, or the lease may have expired
                 await self.turn.session.pause()
             # Also wait if the lease is lost: `Turn.watch` will notice the loss and set `changed`.
             elif self.turn.is_paused or self.turn.session.is_lost:
@@ -164,7 +177,7 @@ class Subscriber:
             elif self._redelivery.waiting is not None:
                 self._handling = await self._redelivery.take()
             elif self._reader.pending:
-                await self._prepare(self._reader)
+                await self._deliver_or_dead_letter(self._reader)  # a delivery sets `_handling`
             elif self._reader.gap is not None:
                 return self._reader.gap
             elif self._reader.error is not None:
@@ -183,25 +196,25 @@ class Subscriber:
 
     async def _skip(self, offset: Offset) -> None:
         """Skip the changes up to `offset`. Also commit `offset`, unless a delivered change is still uncommitted."""
-        before = self._delivered
-        self._delivered = max(offset, self._delivered)
+        delivered_before = self._delivered_offset
+        self._delivered_offset = max(offset, self._delivered_offset)
         await self.turn.flush()
-        if before <= self.turn.offset:
+        if delivered_before <= self.turn.offset:
             await self.turn.advance(offset)
 
-    async def _prepare(self, reader: ChangeReader) -> None:
+    async def _deliver_or_dead_letter(self, reader: ChangeReader) -> None:
         """Deliver the first pending change once its backoff is over, or dead-letter it if it has no attempts left."""
         change = reader.pending[0]
         failure = self._attempts.failures.get(_offset(change))
         if failure is not None:
             if failure.is_dead_letter:
                 if await self._add_dead_letter(change, failure):
-                    self._dead_letter = _offset(reader.pending.popleft())
-                    await self._skip(self._dead_letter)
+                    self._dead_letter_offset = _offset(reader.pending.popleft())
+                    await self._skip(self._dead_letter_offset)
                 return
             backoff = self._attempts.backoff(failure)
             if backoff:
-                await asyncio.wait([self._lock_watch], timeout=backoff)
+                await asyncio.wait([self._lock_watch], timeout=backoff)  # a sleep that ends early if the lock is lost
 
         await self._attempts.start(_offset(change))
         if reader is self._reader and self._is_next(change):  # a restart may have come in between
@@ -219,7 +232,7 @@ class Subscriber:
     async def _time_out(self, change: Change) -> None:
         """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
         await asyncio.sleep(self._run_timeout)
-        self._expiring = self._timer
+        self._fired_timer = self._timer
         self._timer = None
         try:
             await self.turn.flush()
@@ -246,17 +259,18 @@ class Subscriber:
             raise InvalidOption(f"expected a change that the subscription has delivered, not {item!r:.200}")
         if change is self._handling:
             return change
-        may_have_been_delivered = self._has_gone_back or _offset(change) <= self._delivered
+        may_have_been_delivered = self._has_gone_back or _offset(change) <= self._delivered_offset
         if may_have_been_delivered:
             return change
 
         key = change.event.kv.key
-        low, high = range_bounds(self._source.key, self._source.range_end)
+        low, high = range_bounds(self._subscription.key, self._subscription.range_end)
         if key != low and not contains(low, high, key):
-            raise InvalidOption(f"the subscription {self._source.name} does not read the key {key!r:.200}")
+            raise InvalidOption(f"the subscription {self._subscription.name} does not read the key {key!r:.200}")
         return change
 
     def has(self, change: Change) -> bool:
+        """Return whether the change is uncommitted, and this subscriber may still commit it."""
         if change is self._redelivery.change:
             return self._redelivery.is_held
         return self._may_commit(change) and _offset(change) > self.turn.offset
@@ -276,13 +290,13 @@ class Subscriber:
         Committing such a change would skip the changes that must be delivered again.
         """
         offset = _offset(change)
-        if offset == self._dead_letter:
+        if offset == self._dead_letter_offset:
             return False
         if self._has_gone_back:
-            return self._floor < offset <= self._delivered
+            return self._regained_at_offset < offset <= self._delivered_offset
         return True
 
-    def _settle(self, change: Change) -> None:
+    def _finish_handling(self, change: Change) -> None:
         if change is self._handling:
             self._handling = None
             self._stop_timer()
@@ -300,47 +314,50 @@ class Subscriber:
             if is_done:
                 self._pass_refused(_offset(change))
             elif self.has(change):
-                self._refused.add(_offset(change))
+                self._refused_offsets.add(_offset(change))
         else:
             return False
 
         if is_done:
-            self._settle(change)
+            self._finish_handling(change)
         return is_done
 
     def _pass_refused(self, offset: Offset) -> None:
         """Forget the refused changes that a commit of `offset` covers, and warn if it skips one."""
-        if not self._refused:
+        if not self._refused_offsets:
             return
-        is_skipping = any(refused < offset for refused in self._refused)
-        self._refused = {refused for refused in self._refused if refused > offset}
+        is_skipping = any(refused < offset for refused in self._refused_offsets)
+        self._refused_offsets = {refused for refused in self._refused_offsets if refused > offset}
         if is_skipping:
             advice = "call `done` again, `failed` to retry the change, or `ack` to skip it"
-            warn(f"the subscription {self._source.name} has skipped a change whose `done` returned False; {advice}")
+            warn(
+                f"the subscription {self._subscription.name} has skipped a change whose `done` returned False; {advice}"
+            )
 
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
         if change is not self._handling or change is self._redelivery.change:
             return False
-        needs_bookkeeping = self._timer or self._refused
+        needs_bookkeeping = self._timer or self._refused_offsets
         if needs_bookkeeping or self.turn.is_over:
             return False
         self._handling = None
-        self.turn.ack(self._delivered)
+        self.turn.ack(self._delivered_offset)
         return True
 
     async def ack(self, change: Change) -> None:
-        self._settle(change)
+        self._finish_handling(change)
         if change is self._redelivery.change:
-            await self._redelivery.done((), (), ())
+            await self._redelivery.done(operations=(), compares=(), tasks=())
         elif self._may_commit(change):
             self.turn.ack(_offset(change))
             self._pass_refused(_offset(change))
 
     async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
-        if is_final and not self._source.id:
+        """Count a failed attempt, and deliver again from this change on. After its last attempt, dead-letter it."""
+        if is_final and not self._is_registered:
             raise Unimplemented(UNREGISTERED)
-        self._settle(change)
+        self._finish_handling(change)
         if change is self._redelivery.change:
             await self._redelivery.fail(error, is_final=is_final, delay=delay)
             return
@@ -348,7 +365,7 @@ class Subscriber:
         offset = _offset(change)
         if not self.has(change) or offset <= self.turn.newest_ack:
             return
-        if offset == self._delivered:
+        if offset == self._delivered_offset:
             self._go_back(change)
         else:
             await self._read_after(_offset_before(change))
@@ -356,22 +373,22 @@ class Subscriber:
         failure = await self._attempts.fail(offset, error, is_final=is_final, delay=delay)
         if failure.is_dead_letter and self._is_next(change):
             assert self._reader is not None
-            await self._prepare(self._reader)  # store the dead letter now, since the program may be about to exit
+            await self._deliver_or_dead_letter(self._reader)  # now, since the program may be about to exit
 
     def _go_back(self, last: Change) -> None:
         """Put the last delivered change back, so that it is delivered again."""
         self._has_gone_back = True
-        self._delivered = self._previous
-        self._refused.discard(_offset(last))
+        self._delivered_offset = self._previous_offset
+        self._refused_offsets.discard(_offset(last))
         if self._reader is not None:
             self._reader.pending.appendleft(last)
 
     async def _read_after(self, offset: Offset) -> None:
         """Discard the reader, so that delivery continues after `offset`."""
-        if offset < self._delivered:
+        if offset < self._delivered_offset:
             self._has_gone_back = True
-        self._delivered = offset
-        self._refused = {refused for refused in self._refused if refused <= offset}
+        self._delivered_offset = offset
+        self._refused_offsets = {refused for refused in self._refused_offsets if refused <= offset}
         self._handling = None
         self._stop_timer()
         reader = self._reader
@@ -383,15 +400,17 @@ class Subscriber:
     async def _add_dead_letter(self, change: Change, failure: Failure) -> bool:
         """Store a dead letter, which is idempotent. Returns False if this subscriber no longer holds the lock."""
         request = TaskAddDeadLetterRequest(
-            name=self._source.name,
-            id=self._source.id,
+            name=self._subscription.name,
+            id=self._subscription.id,
             place=Place(revision=change.revision, sub=change.sub),
             key=change.event.kv.key[:KEY_BYTES_MAX],
             attempts=failure.attempts,
             error=failure.error,
         )
         try:
-            await self.turn.session.retry(partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, None))
+            await self.turn.session.retry(
+                partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, timeout=None)
+            )
         except PreconditionFailed:  # the subscription has changed, so it must be read again
             await self.turn.give_up()
         return not self.turn.is_over

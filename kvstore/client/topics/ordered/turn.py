@@ -58,16 +58,16 @@ class Turn:
         self._client = session.client
         self._tasks = tasks
         self._name = name
-        self._key = offset_key(name)
-        self._contender = Contender(session, self._key)
-        self._stored: bytes | None = None  # the value of the offset's key
+        self._offset_key = offset_key(name)
+        self._contender = Contender(session, self._offset_key)  # this subscriber's key in the queue for the lock
+        self._stored_value: bytes | None = None  # the value of the offset's key, or None if the key does not exist
         # The offset of the last commit sent. That commit may or may not have been applied.
-        self._unsure: Offset | None = None
-        self._work: object = None  # the offset, operations and tasks of the last commit sent
+        self._sent_offset: Offset | None = None
+        self._sent_commit: object = None  # the offset, operations and tasks of the last commit sent
         self._is_expired = False  # the lock was lost because the lease expired
-        self._has_successor = False
+        self._has_next_turn = False  # this same subscriber has gone on to wait for the lock again
         self._committing = asyncio.Lock()  # serializes commits, since each one compares the previous offset
-        self._acked: Offset | None = None  # the newest acknowledged offset that still waits to be committed
+        self._unsent_ack: Offset | None = None  # the newest acknowledged offset that still waits to be committed
         self._flushing: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
@@ -84,8 +84,8 @@ class Turn:
             # Check the lock and the offset whenever `wait_deleted` returns. It also returns after a restore with
             # --mark-compacted, so even an idle subscriber notices such a restore.
             while True:
-                revision = await self._check()
-                if not revision or await self._is_rewound():
+                revision = await self._confirm_lock()
+                if revision is None or await self._is_rewound():
                     break
                 await self._wait_for_lock_deletion(revision)
         except ClientError as failure:
@@ -100,13 +100,14 @@ class Turn:
         try:
             await self.session.run(self.session.retry(wait))
         except SessionExpired:
-            pass  # the next `_check` finds out whether the lock is lost
+            pass  # the next `_confirm_lock` finds out whether the lock is lost
         except WatchCanceled as refusal:
             if QUOTA_EXCEEDED not in refusal.message:
                 raise
             await wait_for_quota(refusal)  # the subscriber's own streams may have used up the quota
 
     def end(self, error: Exception | None = None) -> None:
+        """End the turn, and wake the subscriber. Only the first error is kept."""
         self.is_over = True
         self.error = self.error or error
         self.changed.set()
@@ -122,9 +123,9 @@ class Turn:
         """Prepare to wait for the lock again. Raises SessionExpired if another subscriber has taken over."""
         if self._is_expired:
             await self._check_not_replaced()
-        self._has_successor = True
+        self._has_next_turn = True
 
-    async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _keep_trying(self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry a call through outages and rate limits. Unlike `Session.retry`, keep retrying if the lease is lost."""
         failures = 0
         while True:
@@ -135,12 +136,12 @@ class Turn:
                 failures = count_failure(failures, self._name, error)
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _check(self) -> int:
+    async def _confirm_lock(self) -> int | None:
         """Check that this subscriber holds the lock, and return the revision of that check.
 
-        If the lock is lost, call `end` and return 0. Raises SessionExpired if another subscriber has taken over.
+        If the lock is lost, call `end` and return None. Raises SessionExpired if another subscriber has taken over.
         """
-        result = await self._persist(partial(self._client.get, self._contender.key))
+        result = await self._keep_trying(partial(self._client.get, self._contender.key))
         has_key = any(kv.create_revision == self._contender.revision for kv in result.kvs)
         if has_key and not self.session.is_lost:
             return result.header.revision
@@ -148,48 +149,53 @@ class Turn:
             self._is_expired = True
             await self._check_not_replaced()
         self.end()
-        return 0
+        return None
 
     async def is_lease_lost(self) -> bool:
         if self.session.is_lost:
             return True
-        lease = await self._persist(partial(self._client.lease_time_to_live, self.session.lease))
-        return lease.ttl < 0
+        lease = await self._keep_trying(partial(self._client.lease_time_to_live, self.session.lease))
+        return lease.ttl < 0  # the TTL of a lease that does not exist is -1
 
     async def _check_not_replaced(self) -> None:
-        """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
-        holders = (await self._persist(partial(first, self._client, self._key))).kvs
-        stored = (await self._persist(partial(self._client.get, self._key))).value
-        if self._has_successor:
+        """Raise SessionExpired if another subscriber holds the lock, or has moved the offset.
+
+        If this subscriber's own unconfirmed commit has moved the offset, adopt that offset.
+        """
+        holders = (await self._keep_trying(partial(first, self._client, self._offset_key))).kvs
+        stored = (await self._keep_trying(partial(self._client.get, self._offset_key))).value
+        if self._has_next_turn:
             return  # the lock's holder may be this same subscriber, under a new lease
         if holders and holders[0].key != self._contender.key:
             raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
 
-        if self._unsure is not None and stored == encode_offset(self._unsure):  # our last commit was applied
-            self._stored = stored
-            self.offset = self._unsure
-        if stored != self._stored:
+        if self._sent_offset is not None and stored == encode_offset(self._sent_offset):
+            self._stored_value = stored
+            self.offset = self._sent_offset
+        if stored != self._stored_value:
             raise SessionExpired(
                 "the subscriber's lease has expired, and another subscriber has taken over, "
                 "or a seek or a restore has moved the offset"
             )
 
     async def _read_offset(self) -> tuple[bytes | None, Offset]:
-        stored = (await self._persist(partial(self._client.get, self._key))).value
+        stored = (await self._keep_trying(partial(self._client.get, self._offset_key))).value
         offset = NO_OFFSET if stored is None else decode_offset(stored)
         if offset is None:
-            raise PreconditionFailed(f"the key {self._key.decode()} does not hold an offset; seek the subscription")
+            raise PreconditionFailed(
+                f"the key {self._offset_key.decode()} does not hold an offset; seek the subscription"
+            )
         return stored, offset
 
     async def _reload(self) -> None:
         """Reload the offset from the cluster. Do not adopt it if the lock is lost, since it may be a successor's."""
         stored, offset = await self._read_offset()
-        if not await self._check():
+        if await self._confirm_lock() is None:
             return
         if offset < self.offset:
             self.end()  # the offset was moved back, so committing the next change would skip those in between
         else:
-            self._stored = stored
+            self._stored_value = stored
             self.offset = offset
 
     async def _is_rewound(self) -> bool:
@@ -204,13 +210,15 @@ class Turn:
 
     async def write(self, operation: txn.Request) -> bool:
         """Apply an idempotent write. Returns False if this subscriber no longer holds the lock."""
-        result = await self._persist(partial(self._client.txn, [self.is_held], [operation]))
-        return result.succeeded or bool(await self._check())
+        result = await self._keep_trying(partial(self._client.txn, [self.is_held], [operation]))
+        if result.succeeded:
+            return True
+        return await self._confirm_lock() is not None  # ends the turn if the lock is lost
 
     def ack(self, offset: Offset) -> None:
         """Advance the offset in the background. A non-retryable error stops the subscriber."""
         if offset > self.newest_ack:
-            self._acked = offset
+            self._unsent_ack = offset
             self.newest_ack = offset
         if self._flushing is None or self._flushing.done():
             self._flushing = asyncio.create_task(self._flush_acks())
@@ -221,16 +229,17 @@ class Turn:
             await asyncio.wait([self._flushing])
 
     async def _flush_acks(self) -> None:
-        while self._acked is not None and not self.is_over:
-            offset = self._acked
-            self._acked = None
+        while self._unsent_ack is not None and not self.is_over:
+            offset = self._unsent_ack
+            self._unsent_ack = None
             try:
                 await self.advance(offset)
             except ClientError as error:
                 if isinstance(error, NoSpace) or not isinstance(error, Unavailable | Overloaded):
                     self.end(error)
                     return
-                self._acked = self._acked or offset
+                if self._unsent_ack is None:  # a newer acknowledgement would cover this one
+                    self._unsent_ack = offset
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def advance(
@@ -242,10 +251,10 @@ class Turn:
     ) -> bool:
         """Commit an offset with the writes. Returns False if a comparison fails or the lock is lost."""
         async with self._committing:
-            self._note_work(offset, [*operations, *tasks])
+            self._note_commit(offset, [*operations, *tasks])
             failures = 0
             while self.offset < offset:
-                self._unsure = offset
+                self._sent_offset = offset
                 try:
                     if not await self._commit(offset, operations, compares, tasks):
                         return False
@@ -256,13 +265,17 @@ class Turn:
                         raise
                     failures = count_failure(failures, self._name, error)
                     await asyncio.sleep(RETRY_SECONDS)
-                    await self._reload()
+                    await self._reload()  # ends the loop if the commit was applied after all
         return True
 
-    def _note_work(self, offset: Offset, writes: list[txn.Operation]) -> None:
-        """Remember what a commit writes. For a committed offset, object to writes that would be dropped."""
+    def _note_commit(self, offset: Offset, writes: list[txn.Operation]) -> None:
+        """Remember what a commit writes.
+
+        If the offset is committed already, the writes will be dropped. Raise or warn then, unless the call exactly
+        repeats the last commit.
+        """
         if offset > self.offset:
-            self._work = (offset, writes)
+            self._sent_commit = (offset, writes)
             return
         if not writes:
             return
@@ -270,19 +283,22 @@ class Turn:
         if offset < self.offset:
             revision, _ = offset
             raise ValueError(f"subscription offset has already advanced past the change at revision {revision}")
-        if (offset, writes) != self._work:
+        if (offset, writes) != self._sent_commit:
             warn(ALREADY_DONE)
 
     async def _commit(
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         """Store the offset, unless an earlier request has already done so. Returns whether the offset has moved."""
-        before = self.offset
-        key = self._key
+        offset_before = self.offset
+        key = self._offset_key
         value = encode_offset(offset)
         # Require that the stored offset is unchanged. A request that got no response may still arrive after its retry,
         # and must not be applied a second time.
-        unchanged = txn.version(key).equals(0) if self._stored is None else txn.value(key).equals(self._stored)
+        if self._stored_value is None:
+            unchanged = txn.version(key).equals(0)
+        else:
+            unchanged = txn.value(key).equals(self._stored_value)
         when = [self.is_held, unchanged, *compares]
         then = [txn.put(key, value), *operations]
         if tasks:
@@ -291,7 +307,7 @@ class Turn:
             # Either this request was applied before, or a duplicate task kept the transaction from running.
             if not succeeded and submitted.duplicates:
                 await self._reload()
-                if self.offset != before:
+                if self.offset != offset_before:
                     return True
                 succeeded = await self._commit_without_duplicates(when, then, tasks, submitted)
             else:
@@ -299,12 +315,12 @@ class Turn:
         else:
             succeeded = (await self._client.txn(when, then)).succeeded
         if succeeded:
-            self._stored = value
+            self._stored_value = value
             self.offset = offset
         else:
-            self._unsure = None
+            self._sent_offset = None
             await self._reload()
-        return self.offset != before
+        return self.offset != offset_before
 
     async def _commit_without_duplicates(
         self, when: Sequence[Compare], then: Sequence[txn.AnyRequest], tasks: Sequence[Task], submitted: Submitted
