@@ -6,6 +6,9 @@ tombstone, and a revoke writes a row that hides the lease's keys (leases.py). Wa
 the store. Clients see the same result either way.
 
 While a function of this module runs, nothing else may use its write group.
+
+A *write group* is the uncommitted changes of some log entries. The rows of `latest` hold the current KeyValue of each
+key. Each change has a row of `events`, and a row of `versions` that indexes it by key.
 """
 
 import asyncio
@@ -31,6 +34,7 @@ FILE_KEYS_MIN: Final = 30_000
 FILE_BYTES: Final = 16 << 20  # the size of one table file; its keys take about as much memory until it is written
 _DELETION_BYTES: Final = 45  # the approximate size of a deletion's two rows, not counting the deleted key
 _CHUNK: Final = 256
+_KEY_AT: Final = 1  # a row of `latest` is one byte for its kind, and then the key
 
 _Chunk = tuple[list[bytes], list[bytes]]  # a chunk of keys, and their KeyValues
 
@@ -41,37 +45,39 @@ async def delete_keys(
     """Delete the live keys of [low, high), and return their number. `on_deleted` gets their KeyValues in chunks."""
     budget = group.budget()
     scan = _KeyScan(group, low, high)
-    waiting: list[_Chunk] = []  # keys buffered until it is known whether the delete is big
+    buffered_chunks: list[_Chunk] = []  # keys buffered until it is known whether the delete is big
     count = 0
-    size = group.deleted_bytes
+    deleted_bytes = group.deleted_bytes
+    # What came before counts too: this request's changes or the group's single deletions, whichever are more.
     earlier_changes = max(group.request_changes, len(group.died))
-    unseen = _UnseenRows(group, budget)
+    deletion_writer = _DeletionWriter(group, budget)
     is_big = False
 
     while not scan.done:
         keys, kvs = scan.next()
-        waiting.append((keys, kvs))
+        buffered_chunks.append((keys, kvs))
         count += len(keys)
         if on_deleted is not None:
             on_deleted(kvs)
 
         if keys and not is_big:
-            size += sum(map(len, kvs))
-            is_big = earlier_changes + count > BIG_DELETE or size > BIG_DELETE_BYTES
+            deleted_bytes += sum(map(len, kvs))
+            is_big = earlier_changes + count > BIG_DELETE or deleted_bytes > BIG_DELETE_BYTES
         if is_big:
-            for keys, kvs in waiting:
+            for keys, kvs in buffered_chunks:
                 for lease in leases_of(kvs):
-                    group.leases.deleted_unseen(lease)
-                await unseen.add(keys, kvs)
-            waiting = []
+                    group.leases.deleted_unseen(lease)  # its index of keys is cleaned up in the background
+                await deletion_writer.add(keys, kvs)
+            buffered_chunks = []
         await budget.pause_if_spent()
 
-    group.skip_stored(low, high)
+    group.skip_stored(low, high)  # later scans of this group need not read the deleted rows
     if is_big:
-        await unseen.write()
+        await deletion_writer.write()
         group.clear(low, high)
-    for keys, kvs in waiting:
-        await _delete_each(group, keys, kvs, budget)
+    else:
+        for keys, kvs in buffered_chunks:
+            await _delete_each(group, keys, kvs, budget)
     return count
 
 
@@ -81,14 +87,14 @@ async def revoke(group: WriteGroup, lease: int) -> None:
     keys: list[bytes] = []  # keys buffered until it is known whether the revoke is big
     kvs: list[bytes] = []
     size = 0
-    unseen = _UnseenRows(group, budget)
+    deletion_writer = _DeletionWriter(group, budget)
     # An earlier revoke of the same lease ID may have left stale rows. Only a big revoke keeps those hidden from
     # readers, so treat this revoke as big in that case.
     is_big = bool(group.ended.get(lease))
 
     for key in _read_ahead(group, group.leases.keys(lease)):
         kv = group.get_latest(key)
-        if kv is not None and lease_of(kv) == lease:
+        if kv is not None and lease_of(kv) == lease:  # the lease's index may list keys that have left it
             keys.append(key)
             kvs.append(kv)
             size += len(kv)
@@ -100,7 +106,7 @@ async def revoke(group: WriteGroup, lease: int) -> None:
         is_chunk_full = size > BIG_DELETE_BYTES or len(keys) >= _CHUNK
         if is_big and is_chunk_full:
             group.hide_keys(keys)
-            await unseen.add(keys, kvs)
+            await deletion_writer.add(keys, kvs)
             keys = []
             kvs = []
             size = 0
@@ -109,24 +115,25 @@ async def revoke(group: WriteGroup, lease: int) -> None:
 
     if is_big:
         group.hide_keys(keys)
-        await unseen.add(keys, kvs)
-        await unseen.write()
+        await deletion_writer.add(keys, kvs)
+        await deletion_writer.write()
         group.hide_lease(lease)
-        group.leases.end(lease, group.ended[lease])
+        group.leases.end(lease, hidden_from=group.ended[lease])
     else:
         await _delete_each(group, keys, kvs, budget)
-        group.leases.end(lease, 0)
+        group.leases.end(lease, hidden_from=0)  # the keys are deleted, so none needs hiding
 
 
 def _read_ahead(group: WriteGroup, keys: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the keys, and prefetch their KeyValues in chunks."""
     while chunk := list(islice(keys, _CHUNK)):
         group.read_ahead(chunk)
         yield from chunk
 
 
 async def _delete_each(group: WriteGroup, keys: list[bytes], kvs: list[bytes], budget: Budget) -> None:
-    for at in range(0, len(keys), _CHUNK):
-        group.delete_many(keys[at : at + _CHUNK], kvs[at : at + _CHUNK])
+    for start in range(0, len(keys), _CHUNK):
+        group.delete_many(keys[start : start + _CHUNK], kvs[start : start + _CHUNK])
         await group.spill_if_large(budget)
         await budget.pause_if_spent()
 
@@ -141,7 +148,7 @@ class _KeyScan:
     def __init__(self, group: WriteGroup, low: bytes, high: bytes | None) -> None:
         self._engine = group.store.engine
         self._scan = group.scan_latest(low, high)
-        self._at, self._high = schema.latest_rows(low, high)
+        self._next_row, self._end_row = schema.latest_rows(low, high)
         self._may_skip_checks = self._scan.is_unfiltered
         self._unchecked: Iterator[tuple[bytes, bytes]] | None = None
 
@@ -155,34 +162,36 @@ class _KeyScan:
             return self._next_unchecked(self._unchecked)
         rows = self._scan.rows(_CHUNK)
         if self._may_skip_checks and not self._scan.done:
-            self._at = rows[-1][0] + b"\0"
-            self._unchecked = self._engine.unchecked_rows(self._at, self._high)
-        return [row[1:] for row, _ in rows], [kv for _, kv in rows]
+            last_row, _ = rows[-1]
+            self._next_row = last_row + b"\0"
+            self._unchecked = self._engine.unchecked_rows(self._next_row, self._end_row)
+        return [row[_KEY_AT:] for row, _ in rows], [kv for _, kv in rows]
 
     def _next_unchecked(self, rows: Iterator[tuple[bytes, bytes]]) -> _Chunk:
         keys: list[bytes] = []
         kvs: list[bytes] = []
         size = 0
         for row, value in islice(rows, _CHUNK):
+            # The row of a large value only points to the event that holds it.
             kv = large_kv(self._engine, value) if value[0] == LARGE else value
-            keys.append(row[1:])
+            keys.append(row[_KEY_AT:])
             kvs.append(kv)
             size += len(kv)
             if size >= CHUNK_BYTES:
                 break
 
         if keys:
-            self._at = schema.LATEST + keys[-1] + b"\0"
+            self._next_row = schema.LATEST + keys[-1] + b"\0"
         else:
             # An unchecked scan also stops on a read error. Continue with a checked scan, which raises in that case.
-            self._scan = StoredScan(self._engine.scan(self._at, self._high), {})
+            self._scan = StoredScan(self._engine.scan(self._next_row, self._end_row), ended={})
             self._unchecked = None
             self._may_skip_checks = False
         return keys, kvs
 
 
 @final
-class _UnseenRows:
+class _DeletionWriter:
     """Writes the rows of `versions` and `events` for consecutive deletions, whose keys must come in order.
 
     A large number of rows goes into a table file, which costs less than half as much as writing to the memtable.
@@ -197,9 +206,10 @@ class _UnseenRows:
         self._size = 0  # total size of their rows
 
     async def add(self, keys: list[bytes], kvs: list[bytes]) -> None:
-        for at in range(0, len(keys), _CHUNK):
-            chunk = keys[at : at + _CHUNK]
-            first_sub = self._group.count_deletions(chunk, kvs[at : at + _CHUNK])
+        """Count the deletions in the write group, and buffer them until their rows would fill a file."""
+        for start in range(0, len(keys), _CHUNK):
+            chunk = keys[start : start + _CHUNK]
+            first_sub = self._group.count_deletions(chunk, kvs[start : start + _CHUNK])
             self._chunks.append((chunk, first_sub))
             self._count += len(chunk)
             self._size += _DELETION_BYTES * len(chunk) + 2 * sum(map(len, chunk))
@@ -238,10 +248,11 @@ class _UnseenRows:
         group.count_spilled(self._size)
 
     async def _fill(self, file: TableFile) -> None:
+        """Add the rows in the sorted order that a table file needs: all events, and then all versions."""
         revision = self._group.current_revision + 1
-        mod = varint(revision)
+        encoded_revision = varint(revision)
         for keys, first_sub in self._chunks:
-            file.add(schema.event_rows(revision, first_sub, len(keys)), delete_events(keys, mod))
+            file.add(schema.event_rows(revision, first_sub, len(keys)), delete_events(keys, encoded_revision))
             await self._budget.pause_if_spent()
         for keys, first_sub in self._chunks:
             file.add(schema.version_keys(keys, revision, first_sub), [schema.TOMBSTONE] * len(keys))

@@ -3,6 +3,12 @@
 The result is what protobuf itself would write: fields in order, default values left out. So a stored KeyValue can be
 copied into a RangeResponse, a DeleteRangeResponse or an Event as it is. For reading there are the generated classes,
 except for the key of an event, which is read often.
+
+The layouts, with tags in hexadecimal. Sizes and numbers are varints.
+
+    KeyValue      0a SIZE key  10 create_revision  18 mod_revision  20 version  2a SIZE value  30 lease
+    put Event     12 SIZE KeyValue
+    delete Event  08 01  12 SIZE KeyValue, which has only a key and a mod_revision
 """
 
 from typing import Final
@@ -11,7 +17,9 @@ from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint, varint_at
 
 _UNSIGNED: Final = (1 << 64) - 1  # masks a negative int64 to the unsigned number that protobuf encodes
-_TYPE_TAG: Final = 0x08  # Event.type, which only a deletion has. With it, the size of Event.kv is at byte 3, not 1.
+_TYPE_TAG: Final = 0x08  # Event.type, which only a deletion has
+_PUT_SIZE_AT: Final = 1  # the offset of the KeyValue's size in the Event of a put
+_DELETE_SIZE_AT: Final = 3
 _LEASE_TAG: Final = 0x30
 _LEASE_FIELD_BYTES_MAX: Final = 11
 
@@ -29,7 +37,6 @@ def field(tag: bytes, content: bytes) -> bytes:
 
 def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes, lease: int) -> bytes:
     """Encode a KeyValue. `create` and `mod` are revisions as varints, so that a request encodes its revision once."""
-    # The tags: 0a key, 10 create_revision, 18 mod_revision, 20 version, 2a value, 30 lease.
     key_size = varint(len(key))
     if value:
         value_size = varint(len(value))
@@ -55,7 +62,7 @@ def delete_event(key: bytes, mod: bytes) -> bytes:
 def delete_events(keys: list[bytes], mod: bytes) -> list[bytes]:
     """Return a delete event for each key. Keys of equal length share their leading bytes, which are encoded once."""
     tail = b"\x18" + mod
-    heads: dict[int, bytes] = {}
+    heads: dict[int, bytes] = {}  # key size -> the bytes of the event that precede the key
     for key_size in set(map(len, keys)):
         template = delete_event(bytes(key_size), mod)
         heads[key_size] = template[: -key_size - len(tail)]
@@ -68,19 +75,19 @@ def is_delete(event: bytes) -> bool:
 
 def event_kv(event: bytes) -> bytes:
     """The encoded KeyValue in an event that this module has written."""
-    _, at = varint_at(event, 3 if event[0] == _TYPE_TAG else 1)
-    return event[at:]
+    _, kv_start = varint_at(event, _DELETE_SIZE_AT if event[0] == _TYPE_TAG else _PUT_SIZE_AT)
+    return event[kv_start:]
 
 
 def event_key(event: bytes) -> bytes:
     """The key in an event that this module has written."""
-    _, at = varint_at(event, 3 if event[0] == _TYPE_TAG else 1)
-    return key_of(event, at)
+    _, kv_start = varint_at(event, _DELETE_SIZE_AT if event[0] == _TYPE_TAG else _PUT_SIZE_AT)
+    return key_of(event, kv_start)
 
 
 def key_of(kv: bytes, at: int = 0) -> bytes:
     """The key of the encoded KeyValue that begins at `at`. It is always the first field, since keys are never empty."""
-    size = kv[at + 1]
+    size = kv[at + 1]  # the byte after the tag
     at += 2
     if size >= 128:  # the varint has more than one byte
         size, at = varint_at(kv, at - 1)
@@ -93,7 +100,7 @@ def leases_of(kvs: list[bytes]) -> set[int]:
     for kv in kvs:
         if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]:
             leases.add(KeyValue.FromString(kv).lease)
-    return leases - {0}
+    return leases - {0}  # 0 means no lease: the byte that looked like a tag was part of another field
 
 
 def without_value(kv: bytes) -> bytes:
@@ -104,6 +111,7 @@ def without_value(kv: bytes) -> bytes:
 
 
 def is_erased(event: bytes) -> bool:
+    """Whether an erasure has removed the event's value. A value may end like the flag, so a match is parsed."""
     return event.endswith(ERASED_TAIL) and KeyValue.FromString(event_kv(event)).erased
 
 
@@ -136,7 +144,7 @@ def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> b
     for kv in kvs:
         parts += (b"\x12", varint(len(kv)), kv)
     if more:
-        parts.append(b"\x18\x01")
+        parts.append(b"\x18\x01")  # more = true
     if count:
         parts += (b"\x20", varint(count))
     return b"".join(parts)
@@ -146,4 +154,4 @@ def point_response(header: bytes, kv: bytes | None) -> bytes:
     """Return an encoded RangeResponse for a single key, which may not exist."""
     if kv is None:
         return header
-    return b"".join((header, KVS_TAG, varint(len(kv)), kv, b"\x20\x01"))
+    return b"".join((header, KVS_TAG, varint(len(kv)), kv, b"\x20\x01"))  # the last field is count = 1

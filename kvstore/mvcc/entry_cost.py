@@ -32,6 +32,7 @@ class EntryCost:
     """The remaining cost budget of one log entry."""
 
     def __init__(self) -> None:
+        # Each Allowance takes (keys, bytes) for the entry, (keys, bytes) for each request, and the error to raise.
         self.compares = Allowance((ENTRY_KEYS, ENTRY_BYTES), (SHARE_KEYS, SHARE_BYTES), COMPARES_TOO_COSTLY)
         self.ranges = Allowance((ENTRY_KEYS, ENTRY_BYTES), (SHARE_KEYS, SHARE_BYTES), RANGES_TOO_COSTLY)
         self.copies = Allowance((0, ENTRY_COPIED_BYTES), (0, SHARE_COPIED_BYTES), COPIES_TOO_COSTLY)

@@ -2,6 +2,8 @@
 
 Apply encodes an event once. The same bytes are stored, sent to watchers and read back. Compaction does not remove
 events, since the history needs them; that a watch may not begin before the compact revision is a rule of watch/hub.py.
+
+A change is identified by its revision and its `sub`, which is its position within that revision.
 """
 
 from typing import final
@@ -64,9 +66,9 @@ def version_at(reader: Reader, key: bytes, revision: int) -> tuple[int, int, boo
     rows = reader.scan(schema.version_from(key, revision), schema.version_end(prefix)).rows(1)
     if not rows:
         return None
-    row, mark = rows[0]
+    row, change_kind = rows[0]
     _, changed_at, sub = schema.split_version(row)
-    return changed_at, sub, mark == schema.TOMBSTONE
+    return changed_at, sub, change_kind == schema.TOMBSTONE
 
 
 def kv_at(reader: Reader, key: bytes, revision: int) -> bytes | None:

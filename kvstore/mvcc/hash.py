@@ -22,21 +22,21 @@ async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
     """Return (hash, compact revision, revision). Revision 0 means the latest. Raises FUTURE_REVISION or COMPACTED."""
     check_revision(reader, revision)
     last_revision = revision if revision > 0 else reader.current_revision
-    compact = reader.compact_revision
+    compact_revision = reader.compact_revision
     budget = reader.budget()
-    versions = Versions(reader, b"", None, compact, last_revision)
+    versions = Versions(reader, low=b"", high=None, oldest=compact_revision, newest=last_revision)
 
-    checksum = crc32(b"key")
+    checksum = crc32(b"key")  # a fixed seed, which must be the same on all members
     while not versions.done:
         for version in versions.next():
-            if version.is_deletion and version.revision <= compact:
+            if version.is_deletion and version.revision <= compact_revision:
                 continue
             event = _event(reader, version)
             assert event is not None, f"there is a version without its event: {version.row!r}"
             checksum = crc32(event, crc32(version.row, checksum))
             await budget.pause_if_spent()
         await budget.pause_if_spent()
-    return checksum, compact, last_revision
+    return checksum, compact_revision, last_revision
 
 
 async def corrupt_key(reader: Reader) -> bytes | None:
@@ -46,7 +46,7 @@ async def corrupt_key(reader: Reader) -> bytes | None:
     `versions` are both in key order, so one pass over each is enough.
     """
     budget = reader.budget()
-    versions = Versions(reader, b"", None, reader.current_revision, reader.current_revision)
+    versions = Versions(reader, low=b"", high=None, oldest=reader.current_revision, newest=reader.current_revision)
     live = LiveRows(reader.scan_latest(b"", None))
     while not versions.done:
         for version in versions.next():
@@ -58,7 +58,7 @@ async def corrupt_key(reader: Reader) -> bytes | None:
                 return key
             await budget.pause_if_spent()
         await budget.pause_if_spent()
-    return live.peek()
+    return live.peek()  # a live key that is left over has no put among the versions
 
 
 def _event(reader: Reader, version: Version) -> bytes | None:

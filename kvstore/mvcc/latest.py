@@ -1,4 +1,9 @@
-"""Finds the live keys in `latest`, skipping the stale rows that a large revoke leaves behind (leases.py)."""
+"""Finds the live keys in `latest`, skipping the stale rows that a large revoke leaves behind (leases.py).
+
+The rows of `latest` hold the current KeyValue of each key. Revoking a lease with very many keys does not delete their
+rows at once. It records the lease as *ended*, and readers ignore these *stale* rows until they are removed in the
+background.
+"""
 
 from abc import ABC, abstractmethod
 from typing import Final, NamedTuple, final
@@ -29,6 +34,7 @@ class Hidden(NamedTuple):
         return low < self.high and self.low < high
 
 
+# Empty; its bounds are reversed, so that a union with another range gives that range.
 NOWHERE: Final = Hidden(b"\xff", b"")
 ANYWHERE: Final = Hidden(b"", b"\xff")
 
@@ -36,8 +42,9 @@ ANYWHERE: Final = Hidden(b"", b"\xff")
 def hides(ended: Ended, kv: bytes) -> bool:
     """Whether this row of `latest` is one that a large revoke has left behind."""
     message = KeyValue.FromString(kv)
-    revision = ended.get(message.lease)
-    return revision is not None and message.mod_revision <= revision
+    revoked_at = ended.get(message.lease)
+    # A newer row belongs to a lease that was granted again with the same ID.
+    return revoked_at is not None and message.mod_revision <= revoked_at
 
 
 def load_ended(engine: Engine) -> Ended:

@@ -2,7 +2,7 @@
 
     g id         -> TTL, and what was left of it at the last checkpoint
     k id key     -> empty. The key is bound to the lease if its KeyValue names the lease
-    m ended/ id  -> the revision R of a large revoke, or 0
+    m ended/ id  -> the revision R of a large revoke, or 0 if only `k` rows are left to remove
 
 Expiry times are not part of the replicated state: the leader tracks them (server/lessor.py).
 
@@ -35,7 +35,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
 _ROW: Final = Struct(">qq")
-_HEAD_BYTES: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
+_KEY_AT: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
 
 
 class LeaseRow(NamedTuple):
@@ -94,11 +94,11 @@ class LeaseOverlay:
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        self._rows: dict[int, LeaseRow | None] = {}
-        self._bound: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
-        self._dropped: set[int] = set()  # leases whose bindings are all to be deleted
+        self._rows: dict[int, LeaseRow | None] = {}  # the changed leases; None if the lease was revoked
+        self._bindings: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
+        self._small_revokes: set[int] = set()  # leases whose bindings are all to be deleted
         self._with_stale_rows: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
-        self._ended: Ended = {}
+        self._large_revokes: Ended = {}  # lease -> the revision of its revoke
         self.changes: list[LeaseChange] = []
 
     def get(self, lease: int) -> LeaseRow | None:
@@ -108,17 +108,18 @@ class LeaseOverlay:
         return None if row is None else decode_row(row)
 
     def grant(self, lease: int, ttl: int) -> None:
-        row = LeaseRow(ttl, 0)
+        row = LeaseRow(ttl, remaining=0)
         self._rows[lease] = row
-        self.changes.append(LeaseChange(lease, row, True))
+        self.changes.append(LeaseChange(lease, row, granted=True))
 
     def checkpoint(self, lease: int, before: LeaseRow, remaining: int) -> None:
         row = LeaseRow(before.ttl, remaining)
         self._rows[lease] = row
-        self.changes.append(LeaseChange(lease, row, False))
+        self.changes.append(LeaseChange(lease, row, granted=False))
 
     def bind(self, lease: int, key: bytes, bound: bool) -> None:
-        self._bound.setdefault(lease, {})[key] = bound
+        """Bind the key to the lease, or unbind it if `bound` is False."""
+        self._bindings.setdefault(lease, {})[key] = bound
 
     def deleted_unseen(self, lease: int) -> None:
         """Note that a big delete has removed keys of this lease without unbinding them."""
@@ -126,10 +127,10 @@ class LeaseOverlay:
 
     def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Keys from `start` on that may be bound to the lease at this moment, in key order."""
-        changed = self._bound.get(lease, {})
+        changed = self._bindings.get(lease, {})
         added = sorted(key for key, bound in changed.items() if bound and key >= start)
-        if lease in self._dropped or lease in self._ended:
-            return iter(added)
+        if lease in self._small_revokes or lease in self._large_revokes:
+            return iter(added)  # this group has revoked the lease, so its stored bindings are void
         low, high = schema.leased_rows(lease)
         stored = (key for key in _stored_keys(self._store.scan(low + start, high)) if key not in changed)
         return merge(stored, added)
@@ -137,16 +138,16 @@ class LeaseOverlay:
     def end(self, lease: int, hidden_from: int) -> None:
         """Remove the lease. `hidden_from` is the revision of a large revoke, and 0 for a small one."""
         self._rows[lease] = None
-        self.changes.append(LeaseChange(lease, None, False))
+        self.changes.append(LeaseChange(lease, row=None, granted=False))
         if hidden_from:
-            self._ended[lease] = hidden_from
+            self._large_revokes[lease] = hidden_from
         else:
-            self._dropped.add(lease)
-            self._bound.pop(lease, None)
+            self._small_revokes.add(lease)
+            self._bindings.pop(lease, None)
 
     def write(self, batch: WriteBatch) -> None:
         """Add all changes to the last batch of the group."""
-        if not self._is_touched:
+        if not self._has_changes:
             return
 
         for lease, row in self._rows.items():
@@ -155,35 +156,37 @@ class LeaseOverlay:
             else:
                 batch.put(schema.lease_row(lease), row.encode())
 
-        for lease in self._dropped:
+        for lease in self._small_revokes:
             batch.delete_range(*schema.leased_rows(lease))
-        for lease, keys in self._bound.items():
+        for lease, keys in self._bindings.items():
             for key, bound in keys.items():
                 if bound:
                     batch.put(schema.leased_row(lease, key), b"")
                 else:
                     batch.delete(schema.leased_row(lease, key))
 
-        for lease, revision in self._new_marks().items():
+        for lease, revision in self._leases_to_sweep().items():
             batch.put(schema.ended_row(lease), schema.pack_u64(revision))
 
     @property
-    def _is_touched(self) -> bool:
-        return bool(self._rows or self._bound or self._dropped or self._with_stale_rows or self._ended)
+    def _has_changes(self) -> bool:
+        return bool(self._rows or self._bindings or self._small_revokes or self._with_stale_rows or self._large_revokes)
 
-    def _new_marks(self) -> Ended:
+    def _leases_to_sweep(self) -> Ended:
         """Return the leases that this group leaves to LeaseSweeper, each with the revision of its revoke or 0."""
-        leases = sorted(self._with_stale_rows - self._dropped)
-        marks = {lease: self._store.ended.get(lease, 0) for lease in leases}
-        return marks | self._ended
+        leases = sorted(self._with_stale_rows - self._small_revokes)
+        # Keep the revision of an earlier large revoke, whose rows must stay hidden.
+        to_sweep = {lease: self._store.ended.get(lease, 0) for lease in leases}
+        return to_sweep | self._large_revokes
 
     def committed(self) -> None:
-        if not self._is_touched:
+        """Pass the leases with stale rows on to the store. Call this once the batch is written."""
+        if not self._has_changes:
             return
-        marks = self._new_marks()
-        if marks:
-            self._store.ended = self._store.ended | marks
-            self._store.newly_marked.update(marks)
+        to_sweep = self._leases_to_sweep()
+        if to_sweep:
+            self._store.ended = self._store.ended | to_sweep
+            self._store.newly_marked.update(to_sweep)
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
@@ -191,7 +194,7 @@ def _stored_keys(scan: Scan) -> Iterator[bytes]:
     while rows := scan.keys(count):
         count = _CHUNK
         for row in rows:
-            yield row[_HEAD_BYTES:]
+            yield row[_KEY_AT:]
 
 
 @final
@@ -228,17 +231,19 @@ class LeaseSweeper:
             if store.engine is not engine:
                 return  # a snapshot has replaced the state, so these leases are out of date
 
-        newer = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
+        # Leases that got stale rows during this pass keep their `m ended/` row for the next pass.
+        unswept = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
-        for lease, revision in newer.items():
+        for lease, revision in unswept.items():
             batch.put(schema.ended_row(lease), schema.pack_u64(revision))
         store.write(batch)
-        store.ended = newer
-        if not newer:
-            store.hidden = NOWHERE
+        store.ended = unswept
+        if not unswept:
+            store.hidden = NOWHERE  # readers need no longer check for stale rows
 
-    async def _sweep(self, lease: int, revision: int, budget: Budget) -> None:
+    async def _sweep(self, lease: int, revoked_at: int, budget: Budget) -> None:
+        """Delete a lease's stale `k` rows, and the rows of `latest` that its revoke has hidden."""
         store = self._store
         engine = store.engine
         scan = store.scan(*schema.leased_rows(lease))
@@ -250,12 +255,12 @@ class LeaseSweeper:
             # Nothing awaits from here to the write, so no key can change between its check and its deletion.
             batch = engine.batch()
             for row in rows:
-                key = row[_HEAD_BYTES:]
+                key = row[_KEY_AT:]
                 kv = engine.get_latest(key)
                 message = None if kv is None else KeyValue.FromString(kv)
-                if message is None or message.lease != lease:
+                if message is None or message.lease != lease:  # the key was deleted, or has left the lease
                     batch.delete(row)
-                elif message.mod_revision <= revision:
+                elif message.mod_revision <= revoked_at:
                     batch.delete(row)
                     batch.delete(schema.LATEST + key)
             store.write(batch)

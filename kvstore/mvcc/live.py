@@ -31,7 +31,7 @@ from kvstore.mvcc.scans import Scan
 KEY_BYTES: Final = 64  # added to the size of each live KeyValue, for the keys of its rows
 LEASE_BYTES: Final = 64
 MARK_BYTES: Final = 64 << 10
-NO_MARK: Final = (0, -1)
+NO_MARK: Final = (0, -1)  # (`keys`, `written`) if no mark exists; the -1 makes `compacted` ignore it
 _CHUNK: Final = 1024
 
 _LIVE: Final = Struct(">qqqq")
@@ -51,7 +51,7 @@ class LiveBytes(NamedTuple):
     def compacted(self, mark: tuple[int, int]) -> "LiveBytes":
         """Return the sizes after a compaction. `mark` is (`keys`, `written`) as of the compact revision."""
         keys, written = mark
-        if written < self.base_written:
+        if written < self.base_written:  # there is no mark, or it is older than the current base
             return self
         return self._replace(base_keys=keys, base_written=written)
 
@@ -74,11 +74,11 @@ def load_live(engine: Engine) -> LiveBytes:
         return LiveBytes(*_LIVE.unpack(row))
 
     # The store was written by a release without a quota, so add up the sizes. The next commit stores them.
-    keys = 0
+    keys_bytes = 0
     scan = engine.scan(*schema.latest_rows(b"", None))
     while rows := scan.rows(_CHUNK):
-        keys += sum([len(kv) + KEY_BYTES for _, kv in rows])
-    return LiveBytes(keys=keys, base_keys=keys)
+        keys_bytes += sum([len(kv) + KEY_BYTES for _, kv in rows])
+    return LiveBytes(keys=keys_bytes, base_keys=keys_bytes)
 
 
 def put_mark(batch: WriteBatch, revision: int, keys: int, written: int) -> None:
@@ -87,8 +87,9 @@ def put_mark(batch: WriteBatch, revision: int, keys: int, written: int) -> None:
 
 def delete_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
     """Delete old size marks, keeping the newest one at or before `revision` and all later ones."""
-    for row in engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).keys(1):
-        batch.delete_range(row + b"\0", schema.LIVE_MARKS_END)
+    # Marks sort newest first. So the scan finds the one to keep, if there is any, and all rows after it are older.
+    for kept_row in engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).keys(1):
+        batch.delete_range(kept_row + b"\0", schema.LIVE_MARKS_END)
 
 
 def mark_at(scan: Scan) -> tuple[int, int]:

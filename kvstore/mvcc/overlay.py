@@ -5,7 +5,9 @@ Scans therefore remember the intervals in which they found only deleted or overw
 RocksDB's own tombstones are invisible to a scan, and only make it slow. So after a slow step, the gaps between its rows
 are remembered too. That changes no result.
 
-A set of intervals is a sorted list of rows of `latest`: low, high, low, high, and so on.
+A row of `latest` is the byte "l" and a key, and holds that key's current KeyValue. A set of intervals is a sorted list
+of such rows: low, high, low, high, and so on. So a row lies within an interval if it would be inserted at an odd
+position. An interval is *obsolete* if it has no live stored rows.
 """
 
 from bisect import bisect_left, bisect_right
@@ -61,39 +63,40 @@ class OverlayScan(LatestScan):
         self._clock = clock
         self._scan_stored = scan_stored
         self._overlay = overlay
-        self._written = written
+        self._written_keys = written
+        # The positions in `written` of the keys that this scan has yet to return.
         self._next_written = bisect_left(written, low)
         self._written_end = len(written) if high is None else bisect_left(written, high)
         self._obsolete = obsolete
-        self._at, self._high = schema.latest_rows(low, high)  # the stored rows before `_at` have been read
+        self._next_row, self._end_row = schema.latest_rows(low, high)  # the stored rows that are not read yet
         # The current scan of stored rows. It ends at `_scan_end`, where the next interval without live rows begins.
         self._scan: LatestScan | None = None
-        self._scan_end = self._high
-        self._has_skipped = False  # whether rows after `_at` were read and skipped
-        self._ahead: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
+        self._scan_end = self._end_row
+        self._has_skipped = False  # whether rows after `_next_row` were read and skipped
+        self._buffered_rows: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
 
     @property
     def done(self) -> bool:
-        has_stored_rows = self._at < self._high or bool(self._ahead)
+        has_stored_rows = self._next_row < self._end_row or bool(self._buffered_rows)
         has_written_keys = self._next_written < self._written_end
         return not has_stored_rows and not has_written_keys
 
     def _open_scan(self) -> LatestScan | None:
         """Return a scan of the stored rows up to the next obsolete interval, or None if no rows are left."""
-        index = bisect_right(self._obsolete, self._at)
-        if index % 2:  # `_at` is within an obsolete interval, so skip to its end
-            self._at = self._obsolete[index]
+        index = bisect_right(self._obsolete, self._next_row)
+        if index % 2:  # `_next_row` is within an obsolete interval, so skip to its end
+            self._next_row = self._obsolete[index]
             index += 1
-        if self._at >= self._high:
+        if self._next_row >= self._end_row:
             return None
 
-        self._scan_end = self._high
+        self._scan_end = self._end_row
         if index < len(self._obsolete):
-            self._scan_end = min(self._obsolete[index], self._high)
-        return self._scan_stored(self._at, self._scan_end)
+            self._scan_end = min(self._obsolete[index], self._end_row)
+        return self._scan_stored(self._next_row, self._scan_end)
 
     def _refill(self, count: int) -> None:
-        """Read the next stored rows into `_ahead`, and note the intervals that later scans can skip."""
+        """Read the next stored rows into `_buffered_rows`, and note the intervals that later scans can skip."""
         if self._scan is None:
             self._scan = self._open_scan()
         if self._scan is None:
@@ -107,38 +110,39 @@ class OverlayScan(LatestScan):
         notes_all_gaps = is_short or is_slow
 
         for row, kv in rows:
-            if row[1:] in self._overlay:
+            key = row[1:]
+            if key in self._overlay:  # the group has overwritten or deleted this row
                 self._has_skipped = True
                 continue
             if self._has_skipped or notes_all_gaps:
-                add_interval(self._obsolete, self._at, row)
-            self._ahead.append((row, kv))
-            self._at = row + b"\0"
+                add_interval(self._obsolete, self._next_row, row)
+            self._buffered_rows.append((row, kv))
+            self._next_row = row + b"\0"
             self._has_skipped = False
-        if is_short:
+        if is_short:  # the skipped rows may come after the last returned one
             self._has_skipped = True
 
         if self._scan.done:
-            add_interval(self._obsolete, self._at, self._scan_end)
-            self._at = self._scan_end
+            add_interval(self._obsolete, self._next_row, self._scan_end)
+            self._next_row = self._scan_end
             self._scan = None
             self._has_skipped = False
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        if not self._ahead and self._at < self._high:
+        if not self._buffered_rows and self._next_row < self._end_row:
             self._refill(count)
 
         # To keep the result sorted, merge in the group's keys only up to the last stored row read so far.
-        limit = self._at
-        if len(self._ahead) > count:
-            limit, _ = self._ahead[count]
-        rows = self._ahead[:count]
+        merge_end_row = self._next_row
+        if len(self._buffered_rows) > count:
+            merge_end_row, _ = self._buffered_rows[count]
+        rows = self._buffered_rows[:count]
         written_end = min(self._next_written + count, self._written_end)
-        for key in self._written[self._next_written : written_end]:
+        for key in self._written_keys[self._next_written : written_end]:
             kv = self._overlay[key]
             assert kv is not None
             row = schema.LATEST + key
-            if row >= limit:
+            if row >= merge_end_row:
                 break
             rows.append((row, kv))
         rows.sort()
@@ -146,7 +150,7 @@ class OverlayScan(LatestScan):
 
         # Advance both sources past the rows that are returned.
         if rows:
-            stored_count = bisect_right(self._ahead, rows[-1])
-            del self._ahead[:stored_count]
+            stored_count = bisect_right(self._buffered_rows, rows[-1])
+            del self._buffered_rows[:stored_count]
             self._next_written += len(rows) - stored_count
         return rows

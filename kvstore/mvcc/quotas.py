@@ -74,8 +74,8 @@ class QuotaTable:
         self.users = users
         self.lengths = _lengths(prefixes)
         self.refusals = {prefix: self.refusals.get(prefix, 0) for prefix in prefixes}
-        for changed in self.on_change:
-            changed()
+        for callback in self.on_change:
+            callback()
 
 
 @final
@@ -120,21 +120,22 @@ class QuotaChanges:
             return
         size = len(key) + len(value)
         if prev is None:
-            self._add(prefixes, key, 1, size)
+            self._add(prefixes, key, added_keys=1, added_bytes=size)
         else:
-            self._add(prefixes, key, 0, size - stored_bytes(prev))
+            self._add(prefixes, key, added_keys=0, added_bytes=size - stored_bytes(prev))
 
     def delete(self, key: bytes, prev: bytes) -> None:
         prefixes = self.covering(key)
         if prefixes:
-            self._add(prefixes, key, -1, -stored_bytes(prev))
+            self._add(prefixes, key, added_keys=-1, added_bytes=-stored_bytes(prev))
 
     def _add(self, prefixes: list[bytes], key: bytes, added_keys: int, added_bytes: int) -> None:
         if not (added_keys or added_bytes):
             return
         for prefix in prefixes:
             quota = self.edit(prefix)
-            if not quota.HasField("uncounted") or key < quota.uncounted:
+            awaits_count = quota.HasField("uncounted") and key >= quota.uncounted
+            if not awaits_count:
                 # Stop at 0: the fields are unsigned, and a corrupt row must not make apply fail.
                 quota.used_keys = max(0, quota.used_keys + added_keys)
                 quota.used_bytes = max(0, quota.used_bytes + added_bytes)
@@ -148,7 +149,7 @@ class QuotaChanges:
         """Add a quota without limits. The existing keys under the prefix still have to be counted."""
         self.prefixes = self.prefixes | {prefix: PrefixQuota(prefix=prefix, uncounted=prefix)}
         self._lengths = _lengths(self.prefixes)
-        self.edit(prefix)
+        self.edit(prefix)  # marks the quota as changed, so that the commit writes its row
 
     def remove_prefix(self, prefix: bytes) -> None:
         self.prefixes = {other: quota for other, quota in self.prefixes.items() if other != prefix}
@@ -177,6 +178,8 @@ class QuotaChanges:
             batch.put(prefix_row(prefix), quota.SerializeToString(deterministic=True))
 
     def committed(self) -> None:
+        """Update the shared QuotaTable. Call this once the batch is written."""
+        # Unless a quota was set or removed, this is the table's own dict, and nothing else needs updating.
         self.prefixes.update(self._edited)
         if self.prefixes is not self._table.prefixes or self.users is not self._table.users:
             self._table.replace(self.prefixes, self.users)

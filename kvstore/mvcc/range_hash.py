@@ -5,6 +5,9 @@ the key existed then. Given these two revisions, all members compute the same ha
 
 In addition, the key's row of `latest`, which serves reads of the newest revision, must agree with its newest event. If
 they disagree, the key is corrupt (`damaged`). That check needs no other member.
+
+`versions` is the index from each key to its changes, newest first. A parameter `compact` is the compact revision that
+the members have agreed to hash from.
 """
 
 from collections.abc import AsyncGenerator, Iterator
@@ -26,7 +29,8 @@ from kvstore.mvcc.store import ReadView
 RANGE_VERSIONS: Final = 1000  # once a range has this many versions, it ends at the next key boundary
 RANGE_BYTES: Final = 1 << 20  # a hashed range also ends at this size
 _CHUNK: Final = 128
-_HASH: Final = Struct(">I?")
+_NO_END: Final = b""  # as the end of a range, it includes all later keys
+_HASH: Final = Struct(">I?")  # a key's hash, and whether the key is corrupt
 
 
 class KeyHash(NamedTuple):
@@ -57,10 +61,11 @@ async def hash_keys(
     end = high or None
     budget = view.background_budget()
     live = LiveRows(view.scan_latest(low, end))
+    # Scan beyond `revision`, because the row of `latest` is compared with the very newest version.
     versions = Versions(view, low, end, compact, view.current_revision)
     hasher = _KeyHasher(view, compact, revision, budget)
 
-    for prefix, key_versions in groupby(_each(versions), key=attrgetter("prefix")):
+    for prefix, key_versions in groupby(_iterate(versions), key=attrgetter("prefix")):
         key = schema.version_user_key(prefix)
         for orphan in live.before(key):
             yield _orphan_hash(orphan)
@@ -80,7 +85,7 @@ class _KeyHasher:
 
     def __init__(self, view: ReadView, compact: int, revision: int, budget: Budget) -> None:
         self._view = view
-        self._compact = compact
+        self._compact_revision = compact
         self._revision = revision
         self._budget = budget
 
@@ -111,7 +116,7 @@ class _KeyHasher:
         return KeyHash(key, checksum, damaged, count, size)
 
     def _is_readable(self, version: Version) -> bool:
-        if version.is_deletion and version.revision <= self._compact:
+        if version.is_deletion and version.revision <= self._compact_revision:
             return False
         return version.revision <= self._revision
 
@@ -147,13 +152,13 @@ async def hash_ranges(
     view: ReadView, low: bytes, ends: list[bytes], compact: int, revision: int
 ) -> AsyncGenerator[RangeHash, None]:
     """Hash consecutive ranges, starting at `low`. `ends` lists their exclusive ends; if empty, split by size."""
-    high = ends[-1] if ends else b""
+    high = ends[-1] if ends else _NO_END
     later_ends = iter(ends)
-    end = next(later_ends, b"")
+    end = next(later_ends, _NO_END)
     hasher = _RangeHasher()
 
     async for key_hash in hash_keys(view, low, high, compact, revision):
-        while end and key_hash.key >= end:
+        while end != _NO_END and key_hash.key >= end:
             yield hasher.result(end)
             hasher = _RangeHasher()
             end = next(later_ends)
@@ -168,7 +173,7 @@ async def hash_ranges(
         yield RangeHash(end, hash=0, damaged=False)
 
 
-def _each(versions: Versions) -> Iterator[Version]:
+def _iterate(versions: Versions) -> Iterator[Version]:
     while not versions.done:
         yield from versions.next()
 
@@ -191,7 +196,7 @@ class LiveRows:
         return row.removeprefix(schema.LATEST)
 
     def before(self, key: bytes | None) -> Iterator[bytes]:
-        """Yield the live keys that sort before `key` and are missing from `versions`."""
+        """Consume and yield the live keys before `key`, or all the rest if it is None. `versions` lacks these keys."""
         while (live_key := self.peek()) is not None:
             if key is not None and live_key >= key:
                 return

@@ -1,4 +1,6 @@
-"""The rows that remember the outcomes of writes with an idempotency key. state/receipts.py says what they mean.
+"""The rows that remember the outcomes of writes with an idempotency key.
+
+A *receipt* is the encoded outcome of one such write (state/receipts.py), with which a retry is answered.
 
     i                    -> for each generation: its number, the size of its receipts, and the size of its responses
     i s GENERATION START -> the receipts of the keys that begin with START, each as LENGTHS END RECEIPT
@@ -29,9 +31,9 @@ GENERATION_BYTES: Final = 4
 FULL_BYTES: Final = 3000
 
 # Where a receipt's name is split. The first part selects a shared row, and the rest selects the receipt in it.
-_END_AT: Final = GENERATION_BYTES + 14
+_END_AT: Final = GENERATION_BYTES + 14  # START has 14 bytes
 _LENGTHS: Final = Struct(">II")  # the lengths of END and of RECEIPT
-_SIZES: Final = Struct(">4sQQ")
+_SIZES: Final = Struct(">4sQQ")  # a generation, the size of its receipts, and the size of its responses
 
 
 @final
@@ -56,9 +58,9 @@ class ReceiptRows:
         self._expired: list[bytes] = []  # the generations to delete at the commit
         self._drops_responses = False
         self._sizes: dict[bytes, _Sizes] = {}  # by generation
-        self.changed_bytes = 0
+        self.changed_bytes = 0  # the size of the receipts and responses that are not committed yet
         self._load()
-        store.on_swap.append(self._load)
+        store.on_swap.append(self._load)  # called when a snapshot replaces the state
 
     def _load(self) -> None:
         self._shared = {}
@@ -78,36 +80,39 @@ class ReceiptRows:
         return self._sizes[generation].responses if generation in self._sizes else 0
 
     def receipt(self, name: bytes) -> bytes | None:
+        """Return the receipt of a name, or None. This also caches its shared row, which `put_receipts` relies on."""
         start = name[:_END_AT]
         end = name[_END_AT:]
-        shared = self._shared.get(start)
-        if shared is None:
-            shared = self._store.get(SHARED + start) or b""
-            self._shared[start] = shared
+        shared_row = self._shared.get(start)
+        if shared_row is None:
+            shared_row = self._store.get(SHARED + start) or b""
+            self._shared[start] = shared_row
 
-        receipt = _find(shared, end) if end in shared else None
-        if receipt is not None or len(shared) < FULL_BYTES:
+        # The substring test is fast, and rules out most names without parsing the row.
+        receipt = _find(shared_row, end) if end in shared_row else None
+        if receipt is not None or len(shared_row) < FULL_BYTES:
             return receipt
+        # The shared row is full, so the receipt may have a row of its own, uncommitted or stored.
         row = RECEIPTS + name
         return self._receipts.get(row) or self._store.get(row)
 
     def is_stored(self, name: bytes) -> bool:
         """Whether a receipt is committed. Unlike `receipt`, this may be called outside of apply."""
-        shared = self._store.get(SHARED + name[:_END_AT]) or b""
-        return _find(shared, name[_END_AT:]) is not None or self._store.get(RECEIPTS + name) is not None
+        shared_row = self._store.get(SHARED + name[:_END_AT]) or b""
+        return _find(shared_row, name[_END_AT:]) is not None or self._store.get(RECEIPTS + name) is not None
 
     def has_any(self, names: list[bytes]) -> bool:
         """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
         starts = {name[:_END_AT] for name in names}
-        shared = self._shared
-        unread = [start for start in starts if start not in shared]
-        for at, row in enumerate(self._store.engine.rows([SHARED + start for start in unread])):
-            shared[unread[at]] = row or b""
+        shared_rows = self._shared
+        unread = [start for start in starts if start not in shared_rows]
+        for position, row in enumerate(self._store.engine.rows([SHARED + start for start in unread])):
+            shared_rows[unread[position]] = row or b""
 
-        used = {start for start in starts if shared[start]}
-        if not used:
+        starts_with_rows = {start for start in starts if shared_rows[start]}
+        if not starts_with_rows:
             return False
-        return any(self.receipt(name) for name in names if name[:_END_AT] in used)
+        return any(self.receipt(name) for name in names if name[:_END_AT] in starts_with_rows)
 
     def response(self, name: bytes) -> bytes | None:
         row = RESPONSES + name
@@ -117,11 +122,12 @@ class ReceiptRows:
 
     def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
         """Store receipts. Each name must have been looked up in this write group."""
-        shared = self._shared
+        shared_rows = self._shared
         pack = _LENGTHS.pack
+        # Sizes are added up for each run of names of one generation.
         generation = names[0][:GENERATION_BYTES]
         size = 0
-        for at, name in enumerate(names):
+        for position, name in enumerate(names):
             if not name.startswith(generation):
                 self._grow(generation, receipt_bytes=size)
                 generation = name[:GENERATION_BYTES]
@@ -129,10 +135,10 @@ class ReceiptRows:
 
             start = name[:_END_AT]
             end = name[_END_AT:]
-            receipt = receipts[at]
-            row = shared[start]
+            receipt = receipts[position]
+            row = shared_rows[start]
             if len(row) < FULL_BYTES:
-                shared[start] = b"".join((row, pack(len(end), len(receipt)), end, receipt))
+                shared_rows[start] = b"".join((row, pack(len(end), len(receipt)), end, receipt))
             else:
                 self._receipts[RECEIPTS + name] = receipt
             size += len(name) + len(receipt)
@@ -146,19 +152,21 @@ class ReceiptRows:
     def _grow(self, generation: bytes, receipt_bytes: int = 0, response_bytes: int = 0) -> None:
         sizes = self._sizes.get(generation)
         if sizes is None:
-            sizes = _Sizes(0, 0)
+            sizes = _Sizes(receipts=0, responses=0)
             self._sizes[generation] = sizes
         sizes.receipts += receipt_bytes
         sizes.responses += response_bytes
         self.changed_bytes += receipt_bytes + response_bytes
 
     def keep_only(self, generations: list[bytes]) -> None:
+        """Delete all other generations at the commit."""
         for generation in list(self._sizes):
             if generation not in generations:
                 del self._sizes[generation]
                 self._expired.append(generation)
 
     def drop_responses(self) -> None:
+        """Delete all stored responses at the commit. Their receipts stay."""
         for sizes in self._sizes.values():
             if sizes.responses:
                 sizes.responses = 0
@@ -167,7 +175,7 @@ class ReceiptRows:
 
     def write(self, batch: WriteBatch) -> None:
         """Move the changes into the batch that commits the write group."""
-        shared = self._shared
+        shared_rows = self._shared
         self._shared = {}
         if not (self.changed_bytes or self._expired or self._drops_responses):
             return
@@ -175,7 +183,7 @@ class ReceiptRows:
         if self._drops_responses:
             batch.delete_range(RESPONSES, schema.after(RESPONSES))
         put = batch.put
-        for start, value in shared.items():
+        for start, value in shared_rows.items():
             if value:
                 put(SHARED + start, value)
         for rows in (self._receipts, self._responses):
@@ -201,13 +209,14 @@ class ReceiptRows:
         self._update_total()
 
 
-def _find(shared: bytes, end: bytes) -> bytes | None:
+def _find(shared_row: bytes, end: bytes) -> bytes | None:
     """Find a receipt in a shared row. `end` is the last part of the receipt's idempotency key."""
-    at = 0
-    while at < len(shared):
-        end_bytes, receipt_bytes = _LENGTHS.unpack_from(shared, at)
-        receipt_at = at + _LENGTHS.size + end_bytes
-        at = receipt_at + receipt_bytes
-        if shared[receipt_at - end_bytes : receipt_at] == end:
-            return shared[receipt_at:at]
+    next_item_at = 0
+    while next_item_at < len(shared_row):
+        end_bytes, receipt_bytes = _LENGTHS.unpack_from(shared_row, next_item_at)
+        end_at = next_item_at + _LENGTHS.size
+        receipt_at = end_at + end_bytes
+        next_item_at = receipt_at + receipt_bytes
+        if shared_row[end_at:receipt_at] == end:
+            return shared_row[receipt_at:next_item_at]
     return None

@@ -1,4 +1,11 @@
-"""Scans that read rows in key order, some at a time, and fetch the large values that rows of `latest` point to."""
+"""Scans that read rows in key order, some at a time, and fetch the large values that rows of `latest` point to.
+
+The rows of `latest` hold the current KeyValue of each key. A large KeyValue is stored only in the event of its put, and
+the row of `latest` holds that event's row key instead.
+
+Each call that reads rows is a *step*. A slow step is reported to the engine, since it may have crossed many of the
+tombstones that RocksDB keeps for deleted rows.
+"""
 
 from typing import Final, Protocol, final
 
@@ -31,9 +38,9 @@ def cost_of(rows: list[tuple[bytes, bytes]]) -> int:
     return len(rows) + sum([len(value) for _, value in rows]) // _COST_BYTES
 
 
-def _lost_seconds(began: int, rows: int, size: int) -> float:
+def _lost_seconds(began_ns: int, rows: int, size: int) -> float:
     """Return by how much a step has taken longer than its rows explain, which may be due to tombstones."""
-    elapsed = (MONOTONIC() - began) / 1e9
+    elapsed = (MONOTONIC() - began_ns) / 1e9
     expected = _STEP_SECONDS + _ROW_SECONDS * (rows + size // _COST_BYTES)
     return elapsed - expected
 
@@ -45,9 +52,9 @@ def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = No
     """
     event = engine.get(event_row)
     if iterator is not None and (event is None or is_erased(event)):
-        at = iterator.key()
+        scan_position = iterator.key()
         event = value_in(iterator, event_row)
-        iterator.seek(at)
+        iterator.seek(scan_position)
     if event is None:
         raise engine.unreadable(f"the event of a live key is missing: {event_row!r}")
     return event_kv(event)
@@ -67,15 +74,16 @@ class Scan:
     All rows must be of one kind. Rows of `latest` come with their KeyValue, even if it is stored in an event.
     """
 
-    __slots__ = ("_at", "_bound", "_engine", "_high", "_iterator", "_of_latest", "done")
+    __slots__ = ("_engine", "_high", "_iterator", "_next_row", "_pinned_bound", "_reads_latest", "done")
 
     def __init__(self, engine: Database, iterator: RdictIter, low: bytes, high: bytes) -> None:
         self._engine = engine
         self._iterator = iterator
-        self._at = low
+        self._next_row = low
         self._high = high
-        self._bound = high  # the iterator points into the memory of its bound
-        self._of_latest = low[:1] == schema.LATEST
+        # Keeps these bytes alive after `narrow`, since RocksDB's iterator does not copy its bound.
+        self._pinned_bound = high
+        self._reads_latest = low[:1] == schema.LATEST
         self.done = low >= high  # there are no more rows
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
@@ -84,31 +92,32 @@ class Scan:
         if self.done:
             return rows
 
+        # The loop runs for every row, so look up these attributes only once.
         iterator = self._iterator
         high = self._high
-        of_latest = self._of_latest
+        reads_latest = self._reads_latest
         key_of = iterator.key
         value_of = iterator.value
-        move = iterator.next
+        move_next = iterator.next
 
-        began = MONOTONIC()
-        iterator.seek(self._at)
+        began_ns = MONOTONIC()
+        iterator.seek(self._next_row)
         size = 0
         for _ in range(count):
             if rows:  # a move after the last row could cross many tombstones for nothing
-                move()
+                move_next()
             key = key_of()
             if key is None or key >= high:  # None: after the last row
                 break
             value = value_of()
-            if of_latest and value[0] == LARGE:
+            if reads_latest and value[0] == LARGE:
                 value = large_kv(self._engine, value, iterator)
             rows.append((key, value))
             size += len(value)
             if size >= CHUNK_BYTES:
                 break
 
-        self._report_if_slow(began, len(rows), size)
+        self._report_if_slow(began_ns, len(rows), size)
         last_row = rows[-1][0] if rows else None
         is_step_full = len(rows) == count or size >= CHUNK_BYTES
         self._advance(last_row, is_step_full)
@@ -130,14 +139,14 @@ class Scan:
         iterator = self._iterator
         high = self._high
         key_of = iterator.key
-        move = iterator.next
+        move_next = iterator.next
 
-        began = MONOTONIC()
-        iterator.seek(self._at)
+        began_ns = MONOTONIC()
+        iterator.seek(self._next_row)
         size = 0
         for _ in range(count):
             if keys:
-                move()
+                move_next()
             key = key_of()
             if key is None or key >= high:
                 break
@@ -146,7 +155,7 @@ class Scan:
             if size >= _KEYS_BYTES:
                 break
 
-        self._report_if_slow(began, len(keys), size)
+        self._report_if_slow(began_ns, len(keys), size)
         last_row = keys[-1] if keys else None
         is_step_full = len(keys) == count or size >= _KEYS_BYTES
         self._advance(last_row, is_step_full)
@@ -159,27 +168,28 @@ class Scan:
 
     def skip_to(self, row: bytes) -> None:
         """Skip ahead to `row`, which must come after the last row read."""
-        self._at = row
+        self._next_row = row
 
     def narrow(self, low: bytes, high: bytes) -> None:
         """Restrict a scan that has not begun to a part of its rows."""
-        self._at = low
+        self._next_row = low
         self._high = high
         self.done = low >= high
 
-    def _report_if_slow(self, began: int, rows: int, size: int) -> None:
-        lost_seconds = _lost_seconds(began, rows, size)
+    def _report_if_slow(self, began_ns: int, rows: int, size: int) -> None:
+        lost_seconds = _lost_seconds(began_ns, rows, size)
         if lost_seconds > 0:
             # The iterator of a view has no bounds, so it may have moved beyond `_high`.
-            self._engine.note_slow_scan(self._at, self._iterator.key() or self._high, rows, lost_seconds)
+            self._engine.note_slow_scan(self._next_row, self._iterator.key() or self._high, rows, lost_seconds)
 
     def _advance(self, last_row: bytes | None, may_have_more: bool) -> None:
         # The scans of a view share one iterator, so save the position for the next call to seek to.
         if last_row is not None:
-            self._at = last_row + b"\0"
+            self._next_row = last_row + b"\0"
         if not may_have_more:
             self.done = True
-            self._engine.check(self._iterator, self._at)
+            # An iterator also stops at corrupt data, and then this raises.
+            self._engine.check(self._iterator, self._next_row)
 
 
 @final
@@ -192,8 +202,8 @@ class ScanBack:
         self._engine = engine
         self._iterator = iterator
         self._low = low
-        self._high = high  # the iterator points into the memory of its bounds
-        self._end = high
+        self._high = high  # keeps these bytes alive, since RocksDB's iterator does not copy its bounds
+        self._end = high  # the rows from here on have been returned
         self.done = low >= high
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
@@ -202,10 +212,10 @@ class ScanBack:
         if self.done:
             return rows
 
-        began = MONOTONIC()
+        began_ns = MONOTONIC()
         iterator = self._iterator
         iterator.seek_for_prev(self._end)
-        if iterator.key() == self._end:
+        if iterator.key() == self._end:  # the upper bound is exclusive
             iterator.prev()
 
         size = 0
@@ -221,7 +231,7 @@ class ScanBack:
             rows.append((key, value))
             size += len(key) + len(value)
 
-        lost_seconds = _lost_seconds(began, len(rows), size)
+        lost_seconds = _lost_seconds(began_ns, len(rows), size)
         if lost_seconds > 0:
             self._engine.note_slow_scan(iterator.key() or self._low, self._end, len(rows) + 1, lost_seconds)
         if rows:

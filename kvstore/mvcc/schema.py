@@ -2,6 +2,15 @@
 
 There is one column family, because a flush covers only one. With two, a crash between their flushes could leave an
 applied index that is ahead of the data.
+
+Three kinds of rows hold the keys. A change is identified by its revision and its `sub`, which is its position within
+that revision. ~ stands for an inverted number, which sorts in descending order.
+
+    latest     l KEY                               -> the current KeyValue
+    versions   v ESCAPED-KEY 00 01 ~REVISION ~SUB  -> PUT or TOMBSTONE
+    events     e REVISION SUB                      -> the Event
+
+In a range of keys [low, high), a `high` of None means that there is no upper bound.
 """
 
 from struct import Struct
@@ -27,7 +36,7 @@ FORMAT_TASK_INDEX: Final = 13  # the feature level LEVEL_TASK_INDEX
 FORMAT_FINISHED_LIMIT: Final = 14  # the feature level LEVEL_FINISHED_LIMIT
 FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_FINISHED_LIMIT + 1))  # the formats that this version can open
 
-# The format that each feature level needs.
+# The format that each feature level needs, indexed by level. From level 1 on, each level has a format of its own.
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, *FORMATS[FORMATS.index(FORMAT_FEATURE_LEVEL) :])
 LEVEL_ISOLATION: Final = levels.ISOLATION
 LEVEL_DELIVERY: Final = levels.DELIVERY
@@ -71,7 +80,9 @@ FEATURE_LEVEL: Final = CLUSTER + b"features"
 ERASURE: Final = CLUSTER + b"erasure/"  # + its number, from 1: an Erasure (history/erasing.py)
 ERASURES: Final = CLUSTER + b"erasures"  # the number of erasures
 
-TOMBSTONE: Final = b"t"  # the value of a `versions` row for a deletion; for a put it is empty
+# The values of a row of `versions`, which say whether the change is a deletion or a put.
+TOMBSTONE: Final = b"t"
+PUT: Final = b""
 
 META_FORMAT: Final = META + b"format"
 META_STATE: Final = META + b"state"
@@ -92,8 +103,8 @@ _EVENT_ROW: Final = Struct(">cQI")
 _VERSION_TAIL: Final = Struct(">2sQI")  # the end of an escaped key, then revision and sub, both inverted
 _U64: Final = Struct(">Q")
 _PAIR: Final = Struct(">QQ")
-_ID: Final = Struct(">q")  # a lease id; signed, since clients may choose negative ids
-_BYTES: Final = [bytes((number,)) for number in range(256)]
+_LEASE_ID: Final = Struct(">q")  # a lease id; signed, since clients may choose negative ids
+_SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
 
 pack_u64 = _U64.pack
 pack_pair = _PAIR.pack
@@ -136,17 +147,18 @@ def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes
         keys = [key.replace(b"\0", b"\0\xff") for key in keys]
     head = b"\0\x01" + _U64.pack(REVISION_MAX - revision)
     last_sub = first_sub + len(keys) - 1
-    tails = _numbered(head, _SUB_MAX - last_sub, len(keys))
+    # Inverted subs descend. So encode them in ascending order from that of the last change, and then reverse them.
+    tails = _with_subs(head, _SUB_MAX - last_sub, len(keys))
     return [b"v" + key + tail for key, tail in zip(keys, reversed(tails), strict=True)]
 
 
-def _numbered(head: bytes, first: int, count: int) -> list[bytes]:
+def _with_subs(head: bytes, first_sub: int, count: int) -> list[bytes]:
     """Return `head` + sub-revision for `count` consecutive sub-revisions. Shared leading bytes are encoded once."""
     rows: list[bytes] = []
     while len(rows) < count:
-        high, low = divmod(first + len(rows), 256)
-        start = head + high.to_bytes(3, "big")
-        rows += [start + last for last in _BYTES[low : low + count - len(rows)]]
+        upper_bytes, lowest_byte = divmod(first_sub + len(rows), 256)
+        shared_start = head + upper_bytes.to_bytes(3, "big")
+        rows += [shared_start + last_byte for last_byte in _SINGLE_BYTES[lowest_byte : lowest_byte + count - len(rows)]]
     return rows
 
 
@@ -162,7 +174,7 @@ def version_from(key: bytes, revision: int) -> bytes:
 
 def version_end(prefix: bytes) -> bytes:
     """Return the exclusive upper bound of a key's versions, given the key's `version_prefix`."""
-    return prefix[:-1] + b"\x02"
+    return prefix[:-1] + b"\x02"  # the prefix ends in 00 01, so 00 02 sorts after all its rows
 
 
 def version_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
@@ -173,7 +185,7 @@ def version_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
     """
     return (
         VERSION + low.replace(b"\0", b"\0\xff"),
-        b"w" if high is None else VERSION + high.replace(b"\0", b"\0\xff"),
+        b"w" if high is None else VERSION + high.replace(b"\0", b"\0\xff"),  # "w" is the first byte after VERSION
     )
 
 
@@ -185,7 +197,7 @@ def split_version(row: bytes) -> tuple[bytes, int, int]:
 
 def version_user_key(prefix: bytes) -> bytes:
     """Return the key that has this `version_prefix`."""
-    return prefix[1:-2].replace(b"\0\xff", b"\0")
+    return prefix[1:-2].replace(b"\0\xff", b"\0")  # without the leading "v" and the final 00 01
 
 
 def event_row(revision: int, sub: int) -> bytes:
@@ -193,15 +205,17 @@ def event_row(revision: int, sub: int) -> bytes:
 
 
 def ttl_record_row(revision: int, key: bytes = b"") -> bytes:
+    """Return the row of a change's TTL record. Without `key`, return where the records of `revision` begin."""
     return TTL_RECORD + pack_u64(revision) + key
 
 
 def event_rows(revision: int, first_sub: int, count: int) -> list[bytes]:
     """Return `event_row` for consecutive changes of one revision."""
-    return _numbered(event_from(revision), first_sub, count)
+    return _with_subs(event_from(revision), first_sub, count)
 
 
 def event_from(revision: int) -> bytes:
+    """Return where a scan for the events of `revision` and later ones begins."""
     return b"e" + _U64.pack(revision)
 
 
@@ -216,6 +230,7 @@ def record_row(last_revision: int) -> bytes:
 
 
 def live_mark_row(revision: int) -> bytes:
+    """Return the row that records the store's size at `revision`. The newest of these size marks sorts first."""
     return META_LIVE + b"/" + _U64.pack(REVISION_MAX - revision)
 
 
@@ -224,16 +239,16 @@ def seen_row(member: int) -> bytes:
 
 
 def lease_row(lease: int) -> bytes:
-    return LEASE + _ID.pack(lease)
+    return LEASE + _LEASE_ID.pack(lease)
 
 
 def leased_row(lease: int, key: bytes) -> bytes:
-    return LEASED + _ID.pack(lease) + key
+    return LEASED + _LEASE_ID.pack(lease) + key
 
 
 def leased_rows(lease: int) -> tuple[bytes, bytes]:
     """Return the bounds of a lease's rows in the lease-to-key index."""
-    low = LEASED + _ID.pack(lease)
+    low = LEASED + _LEASE_ID.pack(lease)
     return low, after(low)
 
 
@@ -244,10 +259,10 @@ def after(prefix: bytes) -> bytes:
 
 
 def ended_row(lease: int) -> bytes:
-    return META_ENDED + _ID.pack(lease)
+    return META_ENDED + _LEASE_ID.pack(lease)
 
 
 def row_lease(row: bytes) -> int:
     """The id in the key of a LEASE or META_ENDED row."""
-    lease: int = _ID.unpack_from(row, len(row) - 8)[0]
+    lease: int = _LEASE_ID.unpack_from(row, len(row) - 8)[0]
     return lease

@@ -6,6 +6,10 @@ transaction.py writes keys.
 
 The database may hold rows of revisions above `current_revision`: parts of a big delete that is under way, or what a
 crash has left of one. Every reader ignores them, and when the log is replayed they are written again.
+
+*Log time* is the replicated clock: the time in the log's entries, in nanoseconds. In a range of keys [low, high), a
+`high` of None means that there is no upper bound. A `Budget` is a time slice: once it is spent, the work pauses so that
+the event loop can run.
 """
 
 import asyncio
@@ -28,7 +32,7 @@ from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import ANYWHERE, NOWHERE, Ended, Hidden, LatestScan, StoredScan, hides, load_ended
-from kvstore.mvcc.live import load_live
+from kvstore.mvcc.live import LiveBytes, load_live
 from kvstore.mvcc.reads.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.reads.page_counts import PageCounts
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, value_in
@@ -61,12 +65,13 @@ __all__ = [
 ]
 
 REVISION_EMPTY: Final = 1  # the revision of an empty store, as in etcd
+REVISION_FIRST_CHANGE: Final = 2
 READ_AHEAD: Final = 256  # number of keys to prefetch in one batch
-PAGE_BYTES: Final = 4096
+PAGE_BYTES: Final = 4096  # the smallest size that a store reports
 # Expiry is normally judged by the time of the last log entry, which is the same on all members. If no entry arrives
 # within this grace period after a deadline, as in an outage, reads use the member's own estimate of the log time.
 EXPIRY_GRACE_NS: Final = 1_000_000_000
-EXPIRED_COUNTED_MAX: Final = 256
+EXPIRED_COUNTED_MAX: Final = 256  # `count_expired` gives up after this many deadlines
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +127,7 @@ class Reader(ABC):
 
     current_revision: int  # the newest revision that can be read by its number
     compact_revision: int  # the oldest revision that can be read by its number
-    ended: Ended
+    ended: Ended  # leases whose stale rows are not removed yet, each with the revision of its revoke or 0
 
     @property
     @abstractmethod
@@ -173,8 +178,8 @@ class Reader(ABC):
         kv = self.get_latest(key)
         if kv is None:
             return None
-        until = self.expired_until()
-        if until and self.deadline_of(key, kv) <= until:
+        expired_until = self.expired_until()
+        if expired_until and self.deadline_of(key, kv) <= expired_until:
             return None
         return kv
 
@@ -200,7 +205,7 @@ class EngineReader(Reader):
     # may be pruned further.
     pruned: Horizon
     indexed_revision: int  # from this revision on, every change has its row of `versions`
-    hidden: Hidden
+    hidden: Hidden  # the range of `latest` in which the keys of revoked leases may still have rows
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         self.engine = engine
@@ -241,10 +246,10 @@ class EngineReader(Reader):
         """Return the row key at which to start a scan of TTL deadlines. No deadline is stored before it."""
 
     def count_expired(self, low: bytes, high: bytes | None) -> int | None:
-        until = self.expired_until()
-        if not until or not self.scan(*ttl_rows(low, high)).keys(1):
+        expired_until = self.expired_until()
+        if not expired_until or not self.scan(*ttl_rows(low, high)).keys(1):
             return 0
-        scan = self.scan(self.deadlines_from(), deadline_row(until + 1))
+        scan = self.scan(self.deadlines_from(), deadline_row(expired_until + 1))
         due_keys = deadline_keys(scan.keys(EXPIRED_COUNTED_MAX))
         if not scan.done:
             return None
@@ -254,7 +259,7 @@ class EngineReader(Reader):
             if not contains(low, high, key):
                 continue
             kv = self.get_latest(key)
-            if kv is not None and self.deadline_of(key, kv) <= until:
+            if kv is not None and self.deadline_of(key, kv) <= expired_until:
                 count += 1
         return count
 
@@ -301,12 +306,15 @@ class ReadView(EngineReader):
         self.hidden = store.hidden
         self.auth = store.auth
         self.erasures = store.erasures
-        self.cold = store.engine.cold
+        self.cold = store.engine.cold  # prefetches rows from the disk in threads
         self._store = store
-        self._writes = store.writes  # while the store still has this count, the view may read the store directly
+        # While the store has had no further write, the view reads the store directly.
+        self._writes_at_creation = store.writes
         self._expired_until = store.expired_until()
         self._deadlines_from = store.deadlines_from()
         self.page_counts = store.page_counts
+        # Once the store has changed, the view reads through this iterator, which keeps showing the rows as they are
+        # now. It is None after `close`.
         self._iterator: RdictIter | None = store.engine.iterator()
 
     def budget(self) -> Budget:
@@ -322,16 +330,19 @@ class ReadView(EngineReader):
         return self._deadlines_from
 
     def get_ttl(self, key: bytes) -> bytes | None:
-        if self._store.writes == self._writes:
+        if self._store.writes == self._writes_at_creation:
             return super().get_ttl(key)
         assert self._iterator is not None, "a closed view was read"
         return value_in(self._iterator, schema.TTL + key)
 
     def get_latest(self, key: bytes) -> bytes | None:
-        if self._store.writes == self._writes:
+        if self._store.writes == self._writes_at_creation:
             return super().get_latest(key)
         rows = self.scan_latest(key, key + b"\0").rows(1)
-        return rows[0][1] if rows else None
+        if not rows:
+            return None
+        _, kv = rows[0]
+        return kv
 
     def has_lease(self, lease: int) -> bool:
         row = schema.lease_row(lease)
@@ -339,29 +350,29 @@ class ReadView(EngineReader):
 
     def get(self, row: bytes) -> bytes | None:
         value = super().get(row)
-        if self._store.writes == self._writes or self._iterator is None:
+        if self._store.writes == self._writes_at_creation or self._iterator is None:
             return value
         if value is None or value.endswith(ERASED_TAIL):
             return value_in(self._iterator, row)  # the row may have been pruned or erased after the view was made
         return value
 
     def scan(self, low: bytes, high: bytes) -> Scan:
-        if self._store.writes == self._writes:
+        if self._store.writes == self._writes_at_creation:
             return super().scan(low, high)  # no writes since the view was made, so use a cheaper bounded iterator
         assert self._iterator is not None, "a closed view was read"
         return Scan(self.engine, self._iterator, low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
-        if self._store.writes == self._writes:
+        if self._store.writes == self._writes_at_creation:
             return super().scan_back(low, high)
         assert self._iterator is not None, "a closed view was read"
         return ScanBack(self.engine, self._iterator, low, high)
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
-        return self._store.count_latest(low, high) if self._store.writes == self._writes else None
+        return self._store.count_latest(low, high) if self._store.writes == self._writes_at_creation else None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
-        return self._store.begin_counts(low, high) if self._store.writes == self._writes else None
+        return self._store.begin_counts(low, high) if self._store.writes == self._writes_at_creation else None
 
     def close(self) -> None:
         self._iterator = None
@@ -377,6 +388,24 @@ class ReadView(EngineReader):
 class MvccStore(EngineReader):
     """The open store. Use it only from the thread of its event loop."""
 
+    # Copies of stored rows, which `_load` reads and their writers keep up to date.
+    format: int
+    feature_level: int
+    state: StateRow
+    applied_index: int
+    applied_term: int
+    last_entry_time: int
+    seen: dict[int, tuple[int, int]]  # member ID -> (boot, sequence) of that member's last applied request
+    live: LiveBytes  # the sizes that the quota counts
+    deadlines: Deadlines  # when the next key expires
+    auth: AuthTable
+    history: HistoryState  # the retention policy, and what it has pruned
+    erasures: int  # how many erasures of old values were requested
+    erased: int  # how many of these have finished rewriting their rows
+    # The revision up to which an earlier release has deleted the rows of `versions`, or 0. Until history/pruning.py has
+    # rebuilt them, nothing before the compact revision can be read.
+    versions_missing_until: int
+
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         super().__init__(engine, options)
         self.writes = 0  # counts batches, so that a view can tell whether it still shows the current state
@@ -390,8 +419,9 @@ class MvccStore(EngineReader):
         self.task_bytes = 0  # total size of the client-supplied data in tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # total size of the data stored for idempotency keys (receipts.py)
         self.page_counts = PageCounts()
-        self._counts: list[KeyCounts] = []  # the cached key counts, newest first
-        self._counting: KeyCounts | None = None  # the key counts that a running scan is filling
+        self._cached_counts: list[KeyCounts] = []  # the cached key counts, newest first
+        self._counts_in_progress: KeyCounts | None = None  # the key counts that a running scan is filling
+        self.newly_marked: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
         self._load()
 
     @classmethod
@@ -435,7 +465,6 @@ class MvccStore(EngineReader):
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
-            self.newly_marked: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
             self.live = load_live(engine)
             self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)
@@ -450,23 +479,21 @@ class MvccStore(EngineReader):
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
 
-        # `erasures` were requested, and `erased` of them have finished rewriting their rows.
         self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")
         erasure_progress = self.engine.get(schema.META_ERASED) or b""
-        self.erased = int.from_bytes(erasure_progress[:8], "big")
+        self.erased = int.from_bytes(erasure_progress[:8], "big")  # the row begins with this number
 
-        self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
+        self.horizon = Horizon.decode(self.history.horizon, least=self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
 
-        # Non-zero while history/pruning.py rebuilds the rows of `versions` that an earlier release deleted. Until then,
-        # nothing before the compact revision can be read.
-        self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
+        self.versions_missing_until = 0 if compacted is None else schema.unpack_u64(compacted)
         self.indexed_revision = self.first_revision
-        if self.compacted_revision:
-            self.indexed_revision = max(self.first_revision, self.compacted_revision + 1)
+        if self.versions_missing_until:
+            self.indexed_revision = max(self.first_revision, self.versions_missing_until + 1)
 
     def _load_seen(self) -> dict[int, tuple[int, int]]:
         rows = self.engine.scan(schema.META_SEEN, schema.after(schema.META_SEEN)).rest()
+        # A row's key ends in the member ID.
         return {schema.unpack_u64(key[-8:]): schema.unpack_pair(value) for key, value in rows}
 
     def _make_visible(self, state: StateRow) -> None:
@@ -487,18 +514,18 @@ class MvccStore(EngineReader):
         keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
         if len(keys) > 1 and not self.ended:
             for at, row in enumerate(self.engine.latest_rows(keys)):
-                if row is None or row[0] != LARGE:
+                if row is None or row[0] != LARGE:  # a large value needs a second read, so it is left out
                     kvs[keys[at]] = row
         return kvs
 
     def read_unexpired(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
         """Like `read_ahead`, for `get_unexpired`."""
         kvs = self.read_ahead(keys)
-        until = self.expired_until()
-        if not until:
+        expired_until = self.expired_until()
+        if not expired_until:
             return kvs
         for key, kv in kvs.items():
-            if kv is not None and self.deadline_of(key, kv) <= until:
+            if kv is not None and self.deadline_of(key, kv) <= expired_until:
                 kvs[key] = None
         return kvs
 
@@ -508,8 +535,8 @@ class MvccStore(EngineReader):
     def expired_until(self) -> int:
         if not self.deadlines.is_used:
             return 0
-        until = max(self.last_entry_time, self.estimate_time() - EXPIRY_GRACE_NS)
-        return until if self.deadlines.earliest(until) <= until else 0
+        expired_until = max(self.last_entry_time, self.estimate_time() - EXPIRY_GRACE_NS)
+        return expired_until if self.deadlines.earliest(expired_until) <= expired_until else 0
 
     def deadlines_from(self) -> bytes:
         return self.deadlines.floor
@@ -541,47 +568,47 @@ class MvccStore(EngineReader):
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         rows = schema.latest_rows(low, high)
-        for counts in self._counts:
+        for counts in self._cached_counts:
             if counts.covers(*rows):
                 return counts.count(self.engine, *rows)
         return None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
-        if self._counting is not None or self.may_hide(low, high):
+        if self._counts_in_progress is not None or self.may_hide(low, high):
             return None
-        self._counting = KeyCounts(*schema.latest_rows(low, high), self._counted)
-        return self._counting
+        self._counts_in_progress = KeyCounts(*schema.latest_rows(low, high), self._finish_counting)
+        return self._counts_in_progress
 
-    def _counted(self, counts: KeyCounts, rows_scanned: int) -> None:
+    def _finish_counting(self, counts: KeyCounts, rows_scanned: int) -> None:
         """Cache the result of a counting scan, if it is still valid and the scan was long."""
-        if counts is not self._counting:
+        if counts is not self._counts_in_progress:
             return
-        self._counting = None
+        self._counts_in_progress = None
         if counts.dropped or rows_scanned < self.options.count_walked_min:
             return
 
-        counts.use()
-        others = [cached for cached in self._counts if not counts.covers(cached.low, cached.high)]
-        self._counts = [counts, *others[: COUNTS_MAX - 1]]
+        counts.use()  # applies the changes that were committed during the scan
+        others = [cached for cached in self._cached_counts if not counts.covers(cached.low, cached.high)]
+        self._cached_counts = [counts, *others[: COUNTS_MAX - 1]]
 
     def update_counts(self, born: list[bytes], died: list[bytes]) -> None:
         """Update the cached counts after a commit that created the keys `born` and deleted the keys `died`."""
-        walks = [] if self._counting is None else [self._counting]
-        if not self._counts and not walks:
+        in_progress = [] if self._counts_in_progress is None else [self._counts_in_progress]
+        if not self._cached_counts and not in_progress:
             return
         changes = [(schema.LATEST + key, 1) for key in born]
         changes += [(schema.LATEST + key, -1) for key in died]
-        for counts in self._counts + walks:
+        for counts in self._cached_counts + in_progress:
             counts.commit(self.engine, changes)
 
     def drop_counts(self, low: bytes, high: bytes) -> None:
         """Discard the counts of the rows [low, high). Call this for changes of `latest` that bypass `update_counts`."""
         remaining: list[KeyCounts] = []
-        for counts in self._counts:
+        for counts in self._cached_counts:
             remaining += counts.outside(low, high)
-        self._counts = remaining[:COUNTS_MAX]
-        if self._counting is not None and self._counting.overlaps(low, high):
-            self._counting = None
+        self._cached_counts = remaining[:COUNTS_MAX]
+        if self._counts_in_progress is not None and self._counts_in_progress.overlaps(low, high):
+            self._counts_in_progress = None
 
     async def flush(self) -> int:
         """Make the state durable. Returns an applied index that is known to be durable."""

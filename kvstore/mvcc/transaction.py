@@ -10,6 +10,9 @@ commit, so that later requests of the group see them, and a key that changes oft
 Rows of `versions` and `events` do no harm before their revision is visible (store.py). So a group that grows too large
 writes them early, in slices (`spill`). `latest` and the visible numbers change only with the commit: readers see all of
 a group or nothing, and a crash leaves the state from before it or after it.
+
+The rows of `latest` hold the current KeyValue of each key. Each change has a row of `events`, and a row of `versions`
+that indexes it by key. A change is identified by its revision and its `sub`, its position within that revision.
 """
 
 from bisect import bisect_left, insort
@@ -40,7 +43,9 @@ from raft.varint import varint
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions; writing that many holds the GIL for 1 ms
 EVENTS_BYTES_MAX: Final = 32 << 20  # if a group's events are larger, watchers read them from the store instead
-_NEVER_SEEN: Final = (-1, -1)
+_NEVER_SEEN: Final = (-1, -1)  # a (boot, sequence) before that of every request
+_FIRST_VERSION: Final = 1
+_NO_LEASE: Final = 0
 
 
 @final
@@ -55,11 +60,11 @@ class WriteGroup(Reader):
         self.entry_time = store.last_entry_time
         self.feature_level = store.feature_level
         self.revision_varint = b""  # the encoded revision of the last request that changed something
-        self._mod = varint(self.current_revision + 1)  # the encoded revision that the next change gets
-        self._expired_until = 0
+        self._next_revision_varint = varint(self.current_revision + 1)  # the revision that the next change gets
+        self._expired_until = 0  # the entry's time if a key may have expired by then, or else 0
 
         # Caches of reads. A txn usually compares a key and then reads or writes it, so `_look_up` keeps its result.
-        self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` that `read_ahead` has prefetched
+        self._prefetched: dict[bytes, bytes | None] = {}  # rows of `latest` that `read_ahead` has prefetched
         self._last_key = b""
         self._last_kv: bytes | None = None
         self._obsolete: list[bytes] = []  # key intervals that scans skip, since they have no live stored rows
@@ -67,15 +72,15 @@ class WriteGroup(Reader):
 
         # Changes of keys.
         self._rows = store.engine.batch()
-        self._versions: list[bytes] = []  # `versions` rows of puts, buffered since RocksDB inserts them faster together
-        self._overlay: dict[bytes, bytes | None] = {}
+        self._buffered_versions: list[bytes] = []  # the puts' rows of `versions`; RocksDB inserts them faster together
+        self._overlay: dict[bytes, bytes | None] = {}  # key -> its new KeyValue, or None if it was deleted
         self._large_bytes = store.options.large_bytes
-        self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
-        self._sorted: list[bytes] | None = None  # the overlay's live keys in order; built by the first scan
-        self._cleared: list[bytes] = []  # the key intervals that big deletes have removed (overlay.py)
-        self._born: list[bytes] = []  # keys that were created
+        self._large_event_rows: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
+        self._sorted_keys: list[bytes] | None = None  # the overlay's live keys in order; built by the first scan
+        self._cleared_intervals: list[bytes] = []  # the key intervals that big deletes have removed (overlay.py)
+        self._created_keys: list[bytes] = []
         self.died: list[bytes] = []  # keys that were deleted one by one
-        self.ended = store.ended
+        self.ended = store.ended  # revoked leases whose keys may still have rows in `latest`
         self._hidden = NOWHERE  # the range of stale rows from this group's revokes
 
         # Changes of other rows.
@@ -87,8 +92,8 @@ class WriteGroup(Reader):
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows, without `schema.TASK`; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
         self.write_receipts: Callable[[WriteBatch], None] | None = None
-        self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
-        self._seen: dict[int, tuple[int, int]] = {}
+        self._cluster_changes: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
+        self._seen: dict[int, tuple[int, int]] = {}  # member ID -> (boot, sequence) of its last request
 
         # Events for watchers.
         self._emit_events = emit_events
@@ -100,17 +105,17 @@ class WriteGroup(Reader):
         self.is_metered = True  # False disables the memory limit for a response that every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self._changes: list[AppliedEvent] = []
-        self._before: dict[bytes, bytes | None] = {}  # each changed key's KeyValue at the previous revision
-        self._sub = 0  # the number of its changes
+        self._kvs_before_request: dict[bytes, bytes | None] = {}  # only for the keys that it has changed
+        self._next_sub = 0  # also the number of changes that the request has made
         self._has_big_delete = False
 
         # Costs and sizes.
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
         self._live = store.live  # sizes counted by the quota at the start; the next two fields are running totals
-        self._live_keys = store.live.keys
-        self._written = store.live.written
-        self._permanent_bytes = 0
+        self._live_bytes = store.live.keys
+        self._written_bytes = store.live.written
+        self._permanent_bytes = 0  # see `count_for_quota`
         self.deleted_bytes = 0  # the total size of the KeyValues that were deleted one by one
         self.spills = 0
 
@@ -123,7 +128,7 @@ class WriteGroup(Reader):
 
     @property
     def latest_revision(self) -> int:
-        return self.current_revision + 1 if self._sub else self.current_revision
+        return self.current_revision + 1 if self._next_sub else self.current_revision
 
     def get_latest(self, key: bytes) -> bytes | None:
         if key in self._overlay:
@@ -136,20 +141,20 @@ class WriteGroup(Reader):
         Large values are left until they are needed, because together they could take hundreds of megabytes.
         """
         if len(keys) > 1 and not self.store.ended:
-            self._ahead = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True))
+            self._prefetched = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True))
         else:
-            self._ahead = {}
+            self._prefetched = {}
 
     def _get_stored(self, key: bytes) -> bytes | None:
-        if self._cleared and covers(self._cleared, schema.LATEST + key):
+        if self._cleared_intervals and covers(self._cleared_intervals, schema.LATEST + key):
             return None
 
-        if key in self._ahead:
-            kv = self._ahead[key]
+        if key in self._prefetched:
+            kv = self._prefetched[key]
             if kv is not None and kv[0] == LARGE:
-                kv = self._look_up(key, kv)
+                kv = self._look_up(key, event_row=kv)  # the row only points to the event with the value
         else:
-            kv = self._look_up(key, None)
+            kv = self._look_up(key, event_row=None)
 
         if kv is None or not self.ended:
             return kv
@@ -168,6 +173,7 @@ class WriteGroup(Reader):
         return StoredScan(self.store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
+        # An OverlayScan remembers which intervals have no live rows. That pays off only from the second scan on.
         is_first = not self._has_scanned
         self._has_scanned = True
         has_stale_rows = bool(self._obsolete or self.ended)
@@ -190,9 +196,9 @@ class WriteGroup(Reader):
         return self.ttls.get(key)
 
     def _written_keys(self) -> list[bytes]:
-        if self._sorted is None:
-            self._sorted = sorted([key for key, kv in self._overlay.items() if kv is not None])
-        return self._sorted
+        if self._sorted_keys is None:
+            self._sorted_keys = sorted([key for key, kv in self._overlay.items() if kv is not None])
+        return self._sorted_keys
 
     def get(self, row: bytes) -> bytes | None:
         return self.store.get(row)
@@ -216,6 +222,7 @@ class WriteGroup(Reader):
         self._cost = None
 
     def begin_keyed_request(self, is_metered: bool) -> None:
+        """Start a request that has an idempotency key."""
         # Keep this reset in its own method. If inlined, mypyc infers that the field stays None and rejects a bool.
         self.txn_succeeded = None
         self.is_metered = is_metered
@@ -235,63 +242,65 @@ class WriteGroup(Reader):
         return self._meters[-1]
 
     def see(self, member: int, identity: tuple[int, int]) -> None:
+        """Record the (boot, sequence) of a request from this member as applied."""
         self._seen[member] = identity
 
-    def _set(self, key: bytes, kv: bytes | None) -> None:
+    def _set_in_overlay(self, key: bytes, kv: bytes | None) -> None:
         """Change a key in the overlay, and keep the sorted list of its live keys up to date."""
-        if self._sorted is not None:
+        if self._sorted_keys is not None:
             was_live = self._overlay.get(key) is not None
             if kv is None and was_live:
-                del self._sorted[bisect_left(self._sorted, key)]
+                del self._sorted_keys[bisect_left(self._sorted_keys, key)]
             elif kv is not None and not was_live:
-                insort(self._sorted, key)
+                insort(self._sorted_keys, key)
         self._overlay[key] = kv
 
     def _add_event(self, key: bytes, event: bytes, is_delete: bool, prev: bytes | None) -> None:
         # A delete event's prev_kv comes from the previous revision, even if this request has already put the key.
-        before = self._before.setdefault(key, prev)
+        before = self._kvs_before_request.setdefault(key, prev)
         self._changes.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
         self._count_event_bytes(len(event) + len(prev or b""))
 
     def _count_event_bytes(self, size: int) -> None:
+        """Add to the size of the collected events. Beyond the limit, drop them all and collect no more."""
         self._events_bytes += size
         if self._events_bytes > EVENTS_BYTES_MAX:
             self._emit_events = False
             self.events = []
             self._changes = []
-            self._before = {}
+            self._kvs_before_request = {}
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:
         """Put a key. `prev` is what get_latest(key) returns now."""
-        mod = self._mod
+        revision_varint = self._next_revision_varint
         if prev is None:
-            kv = key_value(key, mod, mod, 1, value, lease)
-            self._born.append(key)
-            self._live_keys += len(kv) + KEY_BYTES
+            kv = key_value(key, revision_varint, revision_varint, _FIRST_VERSION, value, lease)
+            self._created_keys.append(key)
+            self._live_bytes += len(kv) + KEY_BYTES
         else:
             before = KeyValue.FromString(prev)
-            kv = key_value(key, varint(before.create_revision), mod, before.version + 1, value, lease)
-            self._live_keys += len(kv) - len(prev)
+            kv = key_value(key, varint(before.create_revision), revision_varint, before.version + 1, value, lease)
+            self._live_bytes += len(kv) - len(prev)
             if before.lease and before.lease != lease:
-                self.leases.bind(before.lease, key, False)
+                self.leases.bind(before.lease, key, bound=False)
         if lease:
-            self.leases.bind(lease, key, True)
+            self.leases.bind(lease, key, bound=True)
         if self.quotas is not None:
             self.quotas.put(key, value, prev)
 
         event = put_event(kv)
         revision = self.current_revision + 1
-        sub = self._sub
-        self._versions.append(schema.version_key(key, revision, sub))
+        sub = self._next_sub
+        self._buffered_versions.append(schema.version_key(key, revision, sub))
         row = schema.event_row(revision, sub)
         self._rows.put(row, event)
         if len(kv) >= self._large_bytes:
-            self._large[key] = row
-        self._set(key, kv)
+            self._large_event_rows[key] = row
+        self._set_in_overlay(key, kv)
 
         if self._emit_events:
-            self._add_event(key, event, False, prev)
-        self._sub = sub + 1
+            self._add_event(key, event, is_delete=False, prev=prev)
+        self._next_sub = sub + 1
 
     def put_plain(self, key: bytes, value: bytes, parsed: KeyValue | None = None) -> int:
         """The fast path for a plain put: get_latest, put and end_request in one step. Returns the revision.
@@ -303,31 +312,31 @@ class WriteGroup(Reader):
         if self._expired_until and prev is not None and self.delete_expired([key]):
             prev = None
 
-        mod = self._mod
+        revision_varint = self._next_revision_varint
         revision = self.current_revision + 1
         if prev is None:
-            kv = key_value(key, mod, mod, 1, value, 0)
-            self._born.append(key)
-            self._live_keys += len(kv) + KEY_BYTES
+            kv = key_value(key, revision_varint, revision_varint, _FIRST_VERSION, value, _NO_LEASE)
+            self._created_keys.append(key)
+            self._live_bytes += len(kv) + KEY_BYTES
         else:
             before = KeyValue.FromString(prev) if parsed is None else parsed
-            kv = key_value(key, varint(before.create_revision), mod, before.version + 1, value, 0)
-            self._live_keys += len(kv) - len(prev)
+            kv = key_value(key, varint(before.create_revision), revision_varint, before.version + 1, value, _NO_LEASE)
+            self._live_bytes += len(kv) - len(prev)
             if before.lease:
-                self.leases.bind(before.lease, key, False)
+                self.leases.bind(before.lease, key, bound=False)
         if self.quotas is not None:
             self.quotas.put(key, value, prev)
 
         event = put_event(kv)
-        self._versions.append(schema.version_key(key, revision, 0))
-        row = schema.event_row(revision, 0)
+        self._buffered_versions.append(schema.version_key(key, revision, sub=0))
+        row = schema.event_row(revision, sub=0)
         self._rows.put(row, event)
         if len(kv) >= self._large_bytes:
-            self._large[key] = row
-        if self._sorted is None:
+            self._large_event_rows[key] = row
+        if self._sorted_keys is None:
             overlay[key] = kv
         else:
-            self._set(key, kv)
+            self._set_in_overlay(key, kv)
 
         if self._emit_events:
             self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
@@ -335,17 +344,18 @@ class WriteGroup(Reader):
                 self._count_event_bytes(len(prev))
 
         self.current_revision = revision
-        self.revision_varint = mod
-        self._mod = varint(revision + 1)
+        self.revision_varint = revision_varint
+        self._next_revision_varint = varint(revision + 1)
         return revision
 
     def set_ttl(self, key: bytes, deadline: int, kept: bool) -> None:
         """Set the deadline of a key that was just put. `kept` is True if the put preserved an existing deadline."""
         if self.feature_level >= schema.LEVEL_TRANSACTIONS:
-            old = self.ttls.get(key) if kept else None
+            kept_ttl = self.ttls.get(key) if kept else None
             user = self.user
-            if old is not None:
-                _, user = self.ttl_records.current(key, old)
+            if kept_ttl is not None:
+                # A preserved TTL still belongs to the user who set it.
+                _, user = self.ttl_records.current(key, kept_ttl)
             ttl_ms = max((deadline - self.entry_time) // MILLISECOND, 1)
             self.ttl_records.add_put(key, self.latest_revision, ttl_ms, user)
         self.ttls.set(key, deadline, self.latest_revision)
@@ -354,48 +364,49 @@ class WriteGroup(Reader):
         """Write an expiry record for each deleted key whose TTL had expired, regardless of which request deleted it."""
         if not keys or self.feature_level < schema.LEVEL_TRANSACTIONS:
             return
-        for key, kv, ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
-            if ttl is not None and deadline_in(ttl, kv) <= self._expired_until:
-                self._rows.put(schema.ttl_record_row(self.current_revision + 1, key), self.ttl_records.expiry(key, ttl))
+        for key, kv, stored_ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
+            if stored_ttl is not None and deadline_in(stored_ttl, kv) <= self._expired_until:
+                row = schema.ttl_record_row(self.current_revision + 1, key)
+                self._rows.put(row, self.ttl_records.expiry(key, stored_ttl))
 
     def delete(self, key: bytes, prev: bytes) -> None:
         """Delete one live key, whose encoded KeyValue is `prev`."""
         if self._expired_until:
             self._record_expiries([key], [prev])
-        event = delete_event(key, self._mod)
+        event = delete_event(key, self._next_revision_varint)
         revision = self.current_revision + 1
-        sub = self._sub
+        sub = self._next_sub
         self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
         self._rows.put(schema.event_row(revision, sub), event)
-        self._sub = sub + 1
+        self._next_sub = sub + 1
 
-        self._live_keys -= len(prev) + KEY_BYTES
+        self._live_bytes -= len(prev) + KEY_BYTES
         if self.quotas is not None:
             self.quotas.delete(key, prev)
-        self._set(key, None)
+        self._set_in_overlay(key, None)
         self.died.append(key)
         self.deleted_bytes += len(prev)
 
         lease = lease_of(prev)
         if lease:
-            self.leases.bind(lease, key, False)
+            self.leases.bind(lease, key, bound=False)
         if self._emit_events:
-            self._add_event(key, event, True, prev)
+            self._add_event(key, event, is_delete=True, prev=prev)
 
     def delete_many(self, keys: list[bytes], kvs: list[bytes]) -> None:
         """Like `delete` for each key, but faster."""
         events = self.put_deletions(keys, self.count_deletions(keys, kvs))
         for key in keys:
-            self._set(key, None)
+            self._set_in_overlay(key, None)
         self.died += keys
         self.deleted_bytes += sum(map(len, kvs))
-        if leases_of(kvs):
+        if leases_of(kvs):  # a fast test that avoids parsing each KeyValue
             for key, kv in zip(keys, kvs, strict=True):
                 if lease := lease_of(kv):
-                    self.leases.bind(lease, key, False)
+                    self.leases.bind(lease, key, bound=False)
         if self._emit_events:
             for at, key in enumerate(keys):
-                self._add_event(key, events[at], True, kvs[at])
+                self._add_event(key, events[at], is_delete=True, prev=kvs[at])
 
     def count_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
         """Update the sub-revision, sizes and quotas for these deletions. Returns the first deletion's sub-revision.
@@ -404,18 +415,18 @@ class WriteGroup(Reader):
         """
         if self._expired_until:
             self._record_expiries(keys, kvs)
-        self._live_keys -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
+        self._live_bytes -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
         if self.quotas is not None:
             for key, kv in zip(keys, kvs, strict=True):
                 self.quotas.delete(key, kv)
-        self._sub += len(keys)
-        return self._sub - len(keys)
+        self._next_sub += len(keys)
+        return self._next_sub - len(keys)
 
     def put_deletions(self, keys: list[bytes], first_sub: int) -> list[bytes]:
         """Write the rows of `versions` and `events` for deletions passed to `count_deletions`. Returns the events."""
         revision = self.current_revision + 1
         batch = self._rows
-        events = delete_events(keys, self._mod)
+        events = delete_events(keys, self._next_revision_varint)
         # RocksDB inserts rows faster if those of one kind follow each other.
         for row in schema.version_keys(keys, revision, first_sub):
             batch[row] = schema.TOMBSTONE
@@ -433,17 +444,17 @@ class WriteGroup(Reader):
             return self.end_request()
 
         for key in keys:
-            ttl = self.ttls.get(key)
-            kv = None if ttl is None else self.get_latest(key)
-            if kv is not None and deadline_in(ttl, kv) <= self._expired_until:
+            stored_ttl = self.ttls.get(key)
+            kv = None if stored_ttl is None else self.get_latest(key)
+            if kv is not None and deadline_in(stored_ttl, kv) <= self._expired_until:
                 self.delete(key, kv)
-                self.ttls.remove(key, ttl)
+                self.ttls.remove(key, stored_ttl)
         return self.end_request()
 
     def clear(self, low: bytes, high: bytes | None) -> None:
         """Remove all keys of [low, high) from `latest`. The commit does it by one range tombstone."""
         self._has_big_delete = True
-        add_interval(self._cleared, *schema.latest_rows(low, high))
+        add_interval(self._cleared_intervals, *schema.latest_rows(low, high))
         written = self._written_keys()
         first = bisect_left(written, low)
         end = len(written) if high is None else bisect_left(written, high)
@@ -461,11 +472,11 @@ class WriteGroup(Reader):
             self._hidden = self._hidden.union(Hidden(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
         for key in keys:
             if key in self._overlay:
-                self._set(key, None)
+                self._set_in_overlay(key, None)
 
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
-        self._has_big_delete = self._sub > 0
+        self._has_big_delete = self._next_sub > 0
         # A revoke without keys creates no revision, so use `latest_revision` and not the next one. The next revision
         # could attach keys to a new lease with the same ID, and those keys must stay visible.
         self.ended = self.ended | {lease: self.latest_revision}
@@ -473,7 +484,7 @@ class WriteGroup(Reader):
     @property
     def request_changes(self) -> int:
         """How many changes the current request has made."""
-        return self._sub
+        return self._next_sub
 
     @property
     def changed_keys(self) -> int:
@@ -481,40 +492,41 @@ class WriteGroup(Reader):
         return len(self._overlay)
 
     def compact(self, revision: int) -> None:
+        """Set the compact revision, so that the quota stops counting the changes before it."""
         assert self.compact_revision < revision <= self.current_revision
         self.compact_revision = revision
         if revision == self.current_revision:
-            mark = self._live_keys, self._written + rows_bytes(self._rows_so_far())
+            sizes_at_revision = self._live_bytes, self._written_bytes + rows_bytes(self._complete_batch())
         else:
-            mark = mark_at(self.store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-        self._live = self._live.compacted(mark)
+            sizes_at_revision = mark_at(self.store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
+        self._live = self._live.compacted(sizes_at_revision)
 
     @property
     def has_cluster_rows(self) -> bool:
         """Whether this group changes the member table."""
-        return bool(self._cluster)
+        return bool(self._cluster_changes)
 
     @property
     def has_data_only(self) -> bool:
         """Whether this group changes only keys and tasks, and no leases, permissions or members."""
         auth = self.auth
-        return not (self.leases.changes or self._cluster or auth.rows or auth.tokens)
+        return not (self.leases.changes or self._cluster_changes or auth.rows or auth.tokens)
 
     def get_cluster_row(self, row: bytes) -> bytes | None:
-        return self._cluster[row] if row in self._cluster else self.store.get(row)
+        return self._cluster_changes[row] if row in self._cluster_changes else self.store.get(row)
 
     def cluster_rows(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
         """The rows of [low, high), in order."""
         rows: dict[bytes, bytes | None] = dict(self.store.cluster_rows(low, high))
-        rows.update({row: value for row, value in self._cluster.items() if low <= row < high})
+        rows.update({row: value for row, value in self._cluster_changes.items() if low <= row < high})
         return [(row, value) for row, value in sorted(rows.items()) if value is not None]
 
     def put_cluster_row(self, row: bytes, value: bytes) -> None:
-        self._cluster[row] = value
+        self._cluster_changes[row] = value
 
     def count_for_quota(self, size: int) -> None:
         """Add the size of a permanent row to the size that the quota counts."""
-        self._live_keys += size
+        self._live_bytes += size
         self._permanent_bytes += size
 
     def open_quotas(self) -> QuotaChanges:
@@ -524,22 +536,22 @@ class WriteGroup(Reader):
         return self.quotas
 
     def delete_cluster_row(self, row: bytes) -> None:
-        self._cluster[row] = None
+        self._cluster_changes[row] = None
 
     def end_request(self) -> bool:
         """Group all changes since the last call into one revision. Return whether there were any."""
-        if not self._sub:
+        if not self._next_sub:
             return False
         self.current_revision += 1
         if self._emit_events:
             changes = [] if self._has_big_delete else self._changes
             self.events.append(RevisionEvents(self.current_revision, changes, self._has_big_delete))
             self._changes = []
-            self._before = {}
-        self._sub = 0
+            self._kvs_before_request = {}
+        self._next_sub = 0
         self._has_big_delete = False
-        self.revision_varint = self._mod
-        self._mod = varint(self.current_revision + 1)
+        self.revision_varint = self._next_revision_varint
+        self._next_revision_varint = varint(self.current_revision + 1)
         return True
 
     def put_record(self, record: bytes) -> None:
@@ -553,7 +565,7 @@ class WriteGroup(Reader):
         """The size of the group's rows, including the spilled ones, without the overlay."""
         size: int = self._rows.size_in_bytes()
         if self.spills:
-            size += self._written - self.store.live.written
+            size += self._written_bytes - self.store.live.written
         return size
 
     async def spill(self, budget: Budget) -> None:
@@ -562,8 +574,8 @@ class WriteGroup(Reader):
             return
         await self.store.engine.settle(budget)
         await fail_async("applyBeforeSpill")
-        rows = self._rows_so_far()
-        self._written += rows_bytes(rows)
+        rows = self._complete_batch()
+        self._written_bytes += rows_bytes(rows)
         self.store.write(rows)
         self._rows = self.store.engine.batch()
         self.spills += 1
@@ -571,15 +583,16 @@ class WriteGroup(Reader):
     def count_spilled(self, size: int) -> None:
         """Count the size of rows that were written to the engine directly, not through this group's batch."""
         self.store.writes += 1
-        self._written += size
+        self._written_bytes += size
         self.spills += 1
 
-    def _rows_so_far(self) -> WriteBatch:
+    def _complete_batch(self) -> WriteBatch:
+        """Move the buffered rows of `versions` into the batch, count their puts, and return the batch."""
         put = self._rows.put
-        self._puts += len(self._versions)
-        for row in self._versions:
-            put(row, b"")
-        self._versions = []
+        self._puts += len(self._buffered_versions)
+        for row in self._buffered_versions:
+            put(row, schema.PUT)
+        self._buffered_versions = []
         return self._rows
 
     async def spill_if_large(self, budget: Budget) -> None:
@@ -590,20 +603,22 @@ class WriteGroup(Reader):
         totals.puts += self._puts
         totals.deletes += self.deletes
         totals.txns += self.txns
-        totals.rows_bytes += self._written - self.store.live.written
+        totals.rows_bytes += self._written_bytes - self.store.live.written
 
     def _put_format(self, batch: WriteBatch) -> None:
         """Upgrade the store's format if needed, so that older releases refuse to open rows that they cannot read."""
-        needed = schema.FORMAT_LARGE_VALUES if self._large else schema.FORMAT_INITIAL
+        # The checks ascend by format, so the last one that applies wins.
+        needed = schema.FORMAT_LARGE_VALUES if self._large_event_rows else schema.FORMAT_INITIAL
         if self.tasks:
             needed = schema.FORMAT_TASKS
-        if schema.HISTORY in self._cluster:
+        changes_history = schema.HISTORY in self._cluster_changes
+        if changes_history:
             needed = schema.FORMAT_RETENTION
         if self.tasks and self.has_subscriptions:
             needed = schema.FORMAT_SUBSCRIPTIONS
-        if schema.HISTORY in self._cluster and history_state(self._cluster[schema.HISTORY]).budget.prefixes:
+        if changes_history and history_state(self._cluster_changes[schema.HISTORY]).budget.prefixes:
             needed = schema.FORMAT_PREFIX_RETENTION
-        if schema.FEATURE_LEVEL in self._cluster:
+        if schema.FEATURE_LEVEL in self._cluster_changes:
             needed = schema.LEVEL_FORMATS[self.feature_level]
         if needed > self.store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
@@ -620,16 +635,16 @@ class WriteGroup(Reader):
             self._meters.pop().release()
 
     def _put_latest(self, batch: WriteBatch) -> None:
-        for at in range(0, len(self._cleared), 2):
-            batch.delete_range(self._cleared[at], self._cleared[at + 1])
+        for at in range(0, len(self._cleared_intervals), 2):  # the list alternates between lower and upper bounds
+            batch.delete_range(self._cleared_intervals[at], self._cleared_intervals[at + 1])
         # Write single keys after the range deletions. Any overlay key in a deleted range was put after that deletion.
         put = batch.put
         large_bytes = self._large_bytes
         for key, kv in self._overlay.items():
             if kv is None:
-                batch.delete(b"l" + key)
+                batch.delete(schema.LATEST + key)
             else:
-                put(b"l" + key, kv if len(kv) < large_bytes else self._large[key])
+                put(schema.LATEST + key, kv if len(kv) < large_bytes else self._large_event_rows[key])
 
     def _put_other_rows(self, batch: WriteBatch) -> None:
         self._put_format(batch)
@@ -641,7 +656,7 @@ class WriteGroup(Reader):
         self.ttls.write(batch)
 
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
-        for row, value in (*self._cluster.items(), *auth_rows, *self.ttl_records.rows.items()):
+        for row, value in (*self._cluster_changes.items(), *auth_rows, *self.ttl_records.rows.items()):
             if value is None:
                 batch.delete(row)
             else:
@@ -662,21 +677,22 @@ class WriteGroup(Reader):
 
     def commit(self, applied_index: int, applied_term: int) -> None:
         """Make everything visible. Do not use the group afterwards."""
-        batch = self._rows_so_far()
-        self._written += rows_bytes(batch)
+        batch = self._complete_batch()
+        self._written_bytes += rows_bytes(batch)
         self._add_to_totals(self.store.totals)
         self._put_latest(batch)
         self._put_other_rows(batch)
 
-        self._written += self._permanent_bytes + self.ttls.added_bytes + self.ttl_records.added_bytes
-        self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
+        # Update the sizes that the quota counts.
+        self._written_bytes += self._permanent_bytes + self.ttls.added_bytes + self.ttl_records.added_bytes
+        self._live_bytes += self.ttls.added_bytes - self.ttls.removed_bytes
         for change in self.leases.changes:
             if change.granted:
-                self._written += LEASE_BYTES
-                self._live_keys += LEASE_BYTES
+                self._written_bytes += LEASE_BYTES
+                self._live_bytes += LEASE_BYTES
             if change.row is None:
-                self._live_keys -= LEASE_BYTES
-        live = self._live._replace(keys=self._live_keys, written=self._written)
+                self._live_bytes -= LEASE_BYTES
+        live = self._live._replace(keys=self._live_bytes, written=self._written_bytes)
         live.put(batch, self.store.live, self.current_revision)
 
         self.store.commit(
@@ -694,15 +710,15 @@ class WriteGroup(Reader):
         if self._hidden is not NOWHERE:
             self.store.hidden = self.store.hidden.union(self._hidden)
             self.store.drop_counts(self._hidden.low, self._hidden.high)
-        if self._cleared:
-            self.store.drop_counts(self._cleared[0], self._cleared[-1])
-        self.store.update_counts(self._born, self.died)
+        if self._cleared_intervals:
+            self.store.drop_counts(self._cleared_intervals[0], self._cleared_intervals[-1])
+        self.store.update_counts(self._created_keys, self.died)
 
         self.leases.committed()
         if self.quotas is not None:
             self.quotas.committed()
         self.ttls.committed()
-        if schema.HISTORY in self._cluster or schema.ERASURES in self._cluster:
+        if schema.HISTORY in self._cluster_changes or schema.ERASURES in self._cluster_changes:
             self.store.load_history()
         self.store.live = live
         self.store.feature_level = self.feature_level

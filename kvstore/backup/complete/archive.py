@@ -24,9 +24,11 @@ from kvstore.common.fsync import sync_directory
 KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time, and the revision with a hash
 UNCOPIED: Final = "uncopied-"  # file name prefix for backups that could not be copied to their destination
-_STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
+_STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")  # such as "000012.sst"; never a path or ".."
 _JSON_TYPES: Final = {"files": dict, "keys": int}  # for the fields of a Header whose annotation is not a plain class
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON may contain these code points, but printing them fails
+_BBOLT_MAGIC: Final = b"\xed\xda\x0c\xed"  # identifies bbolt, the database format of an etcd snapshot
+_BBOLT_MAGIC_AT: Final = 16
 
 OnProgress = Callable[[int], None]  # called with the number of uncompressed bytes processed since the last call
 
@@ -60,16 +62,16 @@ class Header:
     def file_name(self) -> str:
         """A name that sorts by time. Its hash differs between jobs, members and clusters that share a destination."""
         seconds, micros = divmod(self.time_ns // 1000, 10**6)
-        when = time.strftime(f"%Y-%m-%dT%H-%M-%S.{micros:06}Z", time.gmtime(seconds))
+        timestamp = time.strftime(f"%Y-%m-%dT%H-%M-%S.{micros:06}Z", time.gmtime(seconds))
         origin = ascii((self.cluster_id, self.timeline, self.member, self.index, self.job, self.attempt))
         origin_hash = sha256(origin.encode()).hexdigest()[:16]
-        return FILE_NAME.format(when, f"{self.revision}-{origin_hash}")
+        return FILE_NAME.format(timestamp, f"{self.revision}-{origin_hash}")
 
     @property
     def short_name(self) -> str:
-        """The file name of earlier releases, which stored lineages contain."""
-        when = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9))
-        return FILE_NAME.format(when, self.revision)
+        """The file name that earlier releases used. A cluster's record of its restores (`lineage`) still has it."""
+        timestamp = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9))
+        return FILE_NAME.format(timestamp, self.revision)
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -118,6 +120,7 @@ class Archive:
             raise self.decoder.corrupt(str(error)) from error
 
     def verify(self, on_progress: OnProgress = lambda _: None) -> None:
+        """Read the whole body and discard it. Reading checks the checksums and the sizes."""
         for _, pieces in self._files(on_progress):
             for _ in pieces:
                 pass
@@ -130,7 +133,7 @@ class Archive:
             self.unpack(Path(folder), on_progress)
             try:
                 with closing(open_read_only(Path(folder))) as engine:
-                    scan = engine.scan(b"", b"\xff")
+                    scan = engine.scan(b"", b"\xff")  # all rows
                     while scan.rows(4096):
                         pass
             except StoreCorrupt as error:
@@ -155,12 +158,12 @@ class Archive:
         """Yield the name and the pieces of each store file. Read all pieces of a file before the next file."""
         body = PieceFile(self.decoder.pieces())
 
-        def pieces(left: int) -> Iterator[memoryview]:
-            while left:
-                piece = body.take(left)
+        def pieces(bytes_left: int) -> Iterator[memoryview]:
+            while bytes_left:
+                piece = body.take(bytes_left)
                 if not piece:
                     raise self.decoder.corrupt("it holds less than its header says")
-                left -= len(piece)
+                bytes_left -= len(piece)
                 on_progress(len(piece))
                 yield piece
 
@@ -183,7 +186,7 @@ class Listed(NamedTuple):
     size: int
     header: Header | None = None  # None for an etcd snapshot, or for a file that cannot be read
     is_encrypted: bool = False
-    problem: str = ""
+    problem: str = ""  # why the file cannot be read; empty if it can
 
 
 def list_backups(bucket: Bucket) -> list[Listed]:
@@ -216,18 +219,22 @@ def _plain_name(file: Stored) -> str:
 
 
 def describe(bucket: Bucket, name: str) -> Listed:
-    """Read a backup's header, or set `problem` if it is corrupt, missing or archived. Raises BucketError."""
+    """Read a backup's header, or set `problem` if it is corrupt, missing or archived. Raises BucketError.
+
+    The file's size is not looked up, and is 0 in the result.
+    """
     try:
         with bucket.open(name) as file:
             archive = Archive(file, bucket.url(name))
-            return Listed(name, 0, archive.header, archive.is_encrypted)
+            return Listed(name, size=0, header=archive.header, is_encrypted=archive.is_encrypted)
     except BackupError as error:
         if not is_fault_of_file(error):
             raise
-        return Listed(name, 0, problem=str(error))
+        return Listed(name, size=0, problem=str(error))
 
 
 def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:
+    """Describe a file by its first bytes. Returns None if neither these nor its name suggest a backup."""
     try:
         with bucket.open(name) as file:
             start: bytes = file.peek(32)  # type: ignore[attr-defined]
@@ -239,7 +246,7 @@ def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:
 
     if not name.endswith(".db"):
         return None
-    is_bbolt = start[16:20] == b"\xed\xda\x0c\xed"  # bbolt's magic number, in the file's first page
+    is_bbolt = start.startswith(_BBOLT_MAGIC, _BBOLT_MAGIC_AT)
     if is_bbolt:
         return Listed(name, size)
     return Listed(name, size, problem=f"{bucket.url(name)} is not a backup, or is corrupt")

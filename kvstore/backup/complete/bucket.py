@@ -43,31 +43,33 @@ class Link:
 
     def __init__(self) -> None:
         self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
-        self._timeout = min(TIMEOUT_SECONDS)
+        self._timeout = min(TIMEOUT_SECONDS)  # for a small request, in seconds
 
     def deadline(self, size: int) -> float:
-        """Return the seconds that a request may take to send `size` bytes."""
+        """Return the seconds that a request may take to send `size` bytes: one timeout for each half window."""
         return self._timeout * max(1.0, 2 * size / self.window)
 
     def succeeded(self, size: int, seconds: float) -> None:
+        """Learn from a request: a large one sets the window, and a small one sets the timeout."""
         if self._is_large(size):
             seconds = max(seconds, WINDOW_SECONDS / 4)  # so that the window grows to at most four times `size`
-            self.window = int(_within(WINDOW_BYTES, size * WINDOW_SECONDS / seconds))
+            self.window = int(_clamp(WINDOW_BYTES, size * WINDOW_SECONDS / seconds))
         else:
-            self._timeout = _within(TIMEOUT_SECONDS, 4 * seconds)
+            self._timeout = _clamp(TIMEOUT_SECONDS, 4 * seconds)
 
     def timed_out(self, size: int) -> None:
+        """Give later requests more time, by a smaller window if this one was large, or else by a longer timeout."""
         if self._is_large(size) and self.window > min(WINDOW_BYTES):
-            self.window = int(_within(WINDOW_BYTES, self.window / 4))
+            self.window = int(_clamp(WINDOW_BYTES, self.window / 4))
         else:
-            self._timeout = _within(TIMEOUT_SECONDS, 2 * self._timeout)
+            self._timeout = _clamp(TIMEOUT_SECONDS, 2 * self._timeout)
 
     def _is_large(self, size: int) -> bool:
         """Whether the duration of such a request shows the link's bandwidth rather than its latency."""
         return 2 * size >= self.window
 
 
-def _within(limits: tuple[float, float], value: float) -> float:
+def _clamp(limits: tuple[float, float], value: float) -> float:
     lowest, highest = limits
     return min(max(value, lowest), highest)
 
@@ -79,14 +81,14 @@ class Bucket:
     def __init__(self, location: str | Path, check: Callable[[], None] | None = None) -> None:
         """`check` is called before and after each request to a folder, and raises if it is the wrong folder."""
         try:
-            place = parse_location(location)
+            root = parse_location(location)
         except ValueError as error:
             raise BucketError(f"{location} {error}") from None
-        self.location = str(place)
-        self.folder = place if isinstance(place, Path) else None
+        self.location = str(root)
+        self.folder = root if isinstance(root, Path) else None  # None for an object store
         self.link = Link()
-        self._driver: Driver = FolderDriver(place, check) if isinstance(place, Path) else ObjectDriver(place)
-        self._prefix = ""
+        self._driver: Driver = FolderDriver(root, check) if isinstance(root, Path) else ObjectDriver(root)
+        self._prefix = ""  # this folder's path below the driver's root; see `sub`
 
     def sub(self, name: str) -> Self:
         """Return a Bucket for a subfolder. It shares this Bucket's connections and speed estimate."""
@@ -113,6 +115,7 @@ class Bucket:
             self._request(put, len(data))
             return
 
+        # An iterator can be read only once, so this upload is not retried here.
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
@@ -136,7 +139,7 @@ class Bucket:
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
         """Open a file for reading from start to end. An interrupted download resumes where it stopped."""
-        with closing(self._downloaded(name)) as pieces:
+        with closing(self._download_pieces(name)) as pieces:
             yield io.BufferedReader(PieceFile(pieces))
 
     def subfolders(self, folder: str = "") -> list[str]:
@@ -161,6 +164,7 @@ class Bucket:
         return "/".join(filter(None, (self._prefix, name)))
 
     def _request(self, request: Callable[[float], T], size: int = 0) -> T:
+        """Call `request` with its timeout, and retry transient errors. `size` is the number of bytes that it sends."""
         failures = 0
         while True:
             began = time.monotonic()
@@ -168,26 +172,26 @@ class Bucket:
                 result = request(self.link.deadline(size))
             except Transient as error:
                 failures += 1
-                self._failed(error, failures, size)
+                self._back_off_or_raise(error, failures, size)
             else:
                 self.link.succeeded(size, time.monotonic() - began)
                 return result
 
-    def _downloaded(self, name: str) -> Generator[Any, None, None]:
+    def _download_pieces(self, name: str) -> Generator[Any, None, None]:
         offset = 0
         failures = 0
         while True:
             try:
-                for piece in self._driver.get(self._path(name), offset, self.link.deadline(0)):
+                for piece in self._driver.get(self._path(name), offset, self.link.deadline(size=0)):
                     offset += len(piece)
                     failures = 0
                     yield piece
                 return
             except Transient as error:
                 failures += 1
-                self._failed(error, failures, 0)
+                self._back_off_or_raise(error, failures, size=0)
 
-    def _failed(self, error: Transient, failures: int, size: int) -> None:
+    def _back_off_or_raise(self, error: Transient, failures: int, size: int) -> None:
         """Wait before the next attempt, or raise the error if the attempts are used up."""
         if isinstance(error, TimedOut):
             self.link.timed_out(size)
@@ -198,21 +202,21 @@ class Bucket:
 
 def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
     """Join the pieces if they total at most `limit` bytes, so that a small file is sent in one retryable request."""
-    start: list[bytes] = []
+    pieces_read: list[bytes] = []
     for piece in pieces:
-        start.append(piece)
+        pieces_read.append(piece)
         limit -= len(piece)
         if limit < 0:
-            return chain(start, pieces)
-    return b"".join(start)
+            return chain(pieces_read, pieces)
+    return b"".join(pieces_read)
 
 
 def split_location(location: str) -> tuple[Bucket, str]:
     """Split a path or URL into its folder and its file name."""
-    place = Bucket(location)
-    if place.folder is None and place.location.count("/") == 2:
+    parsed = Bucket(location)
+    if parsed.folder is None and parsed.location.count("/") == 2:  # such as s3://bucket
         raise BucketError(f"{location} is a bucket, not a file")
-    folder, name = os.path.split(place.location)
+    folder, name = os.path.split(parsed.location)
     return Bucket(folder), name
 
 

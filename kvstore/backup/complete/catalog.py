@@ -1,5 +1,9 @@
 """Lists the timelines in a backup destination, and chooses the timeline to restore.
 
+A *timeline* is one unbroken history of one cluster: complete *base* backups, log *parts* with the entries after them,
+and a heartbeat that shows when the cluster last ran. A restore begins a new timeline, whose *lineage* records where the
+earlier ones ended. The field `last` of a base or a part is the index of its last log entry.
+
 A timeline is chosen automatically only if its lineage (lineage.py) shows that all entries of the other timelines and of
 the backup files were restored or deliberately discarded, and that their clusters have not run since. The newest
 timeline is not preferred, because staging clusters and members that restart on empty disks also begin one. Reading
@@ -51,14 +55,16 @@ class Summary:
     term: int  # the term of the last entry; 0 if it is unknown
     keys: int | None  # the approximate number of keys at the timeline's end
     alive: Heartbeat
-    folder: str  # the first identity of the destination (identity.py), or "" if it has none
+    folder: str  # the name of the oldest file that identifies the destination folder, or "" if it has none
 
     @property
     def name(self) -> str:
+        """The timeline's name, or its location if its folder is not named after a timeline."""
         return self.timeline.name or self.timeline.bucket.location
 
     @property
     def newest(self) -> Base | Part:
+        """The file that reaches furthest in the log. A timeline may lack either bases or parts."""
         files: list[Base | Part] = [*self.bases[-1:], *self.parts[-1:]]
         return max(files, key=lambda file: file.last)
 
@@ -147,9 +153,9 @@ class Catalog:
             raise BackupError(f"{self.location} has no shipped log")
         if problem := self.choice_needed(time):
             raise BackupError(f"{problem}:\n{table(self.timelines)}\n{_ADVICE}")
-        complete = self._complete(time)
-        assert complete is not None
-        return complete
+        chosen = self._superseding_timeline(time)
+        assert chosen is not None
+        return chosen
 
     def _find(self, name: str) -> Summary:
         matches = [summary for summary in self.timelines if summary.name.endswith(name)]
@@ -161,12 +167,12 @@ class Catalog:
         """Return why the operator has to choose a timeline, or "" if one can be chosen automatically."""
         if not self.timelines:
             return ""
-        complete = self._complete(time)
-        if complete is None:
+        chosen = self._superseding_timeline(time)
+        if chosen is None:
             cause = "lacks writes that another one has, or was restored from a cluster that went on running"
             return f"each timeline in {self.location} {cause}"
 
-        files = self.files_beyond(complete)
+        files = self.files_beyond(chosen)
         if time is not None:
             files = [file for file in files if file.header.time_ns <= time]
         if files:
@@ -177,7 +183,7 @@ class Catalog:
         """Return the backup files that have writes which the chosen timeline lacks."""
         return [file for file in self.files if not file.is_covered_by(chosen)]
 
-    def _complete(self, time: int | None) -> Summary | None:
+    def _superseding_timeline(self, time: int | None) -> Summary | None:
         """Return a timeline whose cluster restored or deliberately discarded every write of the other timelines.
 
         Return None if there is no such timeline.
@@ -197,12 +203,15 @@ class Catalog:
         return begun or self.timelines[:1]
 
     def ends(self) -> Lineage:
-        """Return where each timeline and each cluster's backup files end, which a restore leaves on purpose."""
+        """Return where each timeline and each cluster's backup files end.
+
+        A restore stores this, to record that it has knowingly discarded whatever it did not restore up to there.
+        """
         ends = [(summary.name, summary.end) for summary in self.timelines]
         ends += [(file.source, file.end) for file in self.files]
-        latest_ends = dict(sorted(ends))
+        latest_ends = dict(sorted(ends))  # sorted, so that the furthest end of each name comes last and wins
         heartbeats = {summary.name + summary.folder: summary.alive.time for summary in self.timelines}
-        return Lineage("", latest_ends, heartbeats)
+        return Lineage(parent="", settled=latest_ends, alive=heartbeats)
 
 
 def read_catalog(location: str) -> Catalog:
@@ -210,11 +219,11 @@ def read_catalog(location: str) -> Catalog:
     root = Bucket(location)
     parent, _, name = root.location.rpartition("/")
     _, _, parent_name = parent.rpartition("/")
-    if is_name(name) and parent_name == FOLDER:
+    if is_name(name) and parent_name == FOLDER:  # DESTINATION/log/TIMELINE
         with suppress(Forbidden):  # the credentials may allow listing only this timeline's folder
             destination, _ = split_location(parent)
-            return replace(_catalog(destination), named=name)
-    return _catalog(root)
+            return replace(_read_destination(destination), named=name)
+    return _read_destination(root)
 
 
 def is_encrypted(root: Bucket, timeline: str) -> bool:
@@ -222,19 +231,20 @@ def is_encrypted(root: Bucket, timeline: str) -> bool:
 
     If the timeline has no base backup yet, as after a restore, the newest timeline that has one is checked instead.
     """
-    newest = [(root, name) for name, _ in job_files(root)[-1:]]
+    files_to_check = [(root, name) for name, _ in job_files(root)[-1:]]
+    # Try the given timeline first, then the others from newest to oldest, and last the destination's own folder.
     names = sorted(timeline_names(root), key=lambda name: (name == timeline, name), reverse=True)
     candidates = [Timeline.of(root, name) for name in names]
     candidates.append(Timeline(root))
     for candidate in candidates:
         bases = candidate.bases()
         if bases:
-            newest.append((candidate.bucket, bases[-1].name))
+            files_to_check.append((candidate.bucket, bases[-1].name))
             break
-    return any(describe(folder, name).is_encrypted for folder, name in newest)
+    return any(describe(folder, name).is_encrypted for folder, name in files_to_check)
 
 
-def _catalog(root: Bucket) -> Catalog:
+def _read_destination(root: Bucket) -> Catalog:
     timelines = [Timeline(root)]  # the destination may itself be the folder of a timeline
     timelines += [Timeline.of(root, name) for name in timeline_names(root)]
     files = _backup_files(root)
@@ -242,7 +252,7 @@ def _catalog(root: Bucket) -> Catalog:
 
     summaries = []
     for timeline in timelines:
-        summary = _summary(timeline, identity)
+        summary = _read_summary(timeline, identity)
         if summary is not None:
             summaries.append(summary)
     return Catalog(root.location, summaries, files)
@@ -259,13 +269,14 @@ def _backup_files(root: Bucket) -> list[File]:
 
 
 def _first_identity(root: Bucket) -> str:
+    """Return the name of the oldest file that identifies the folder (identity.py), or "". Object stores have none."""
     if root.folder is None:
         return ""
     identities = [path.name for path in root.folder.glob(f"{IDENTITY}*[0-9]")]
     return min(identities, default="")
 
 
-def _summary(timeline: Timeline, identity: str) -> Summary | None:
+def _read_summary(timeline: Timeline, identity: str) -> Summary | None:
     """Describe a timeline by the headers of its newest files. Returns None if it has no files."""
     bases = timeline.bases()
     parts = timeline.parts()
@@ -295,13 +306,14 @@ def _with_last_part(summary: Summary) -> Summary:
     if is_newest:
         summary = replace(summary, keys=None)  # the base backup's number is outdated
 
-    is_after_heartbeat = summary.alive.time > 0 and part.last > summary.alive.entry
+    has_heartbeat = summary.alive.time > 0
+    is_after_heartbeat = has_heartbeat and part.last > summary.alive.entry
     with _ignoring_unreadable(), summary.timeline.open_part(part) as (header, _):
         if is_after_heartbeat and not header.has_heartbeats:
             # An earlier release has taken over, so the heartbeat says nothing about the end.
             summary = replace(summary, alive=Heartbeat())
         if is_newest:
-            term, _, _ = header.last.partition("/")
+            term, _, _ = header.last.partition("/")  # the text is TERM/TIME
             summary = replace(summary, term=int(term), keys=header.keys)
     return summary
 
@@ -321,7 +333,8 @@ def table(timelines: Sequence[Summary]) -> str:
     """Return the timelines as an indented table, for error messages."""
     rows = [list(TITLES)]
     for summary in timelines:
-        rows.append([ascii(cell)[1:-1] for cell in summary.columns()])  # escaped, since cells come from files
+        # Cells come from files, so escape them. The slice drops the quotes that `ascii` adds.
+        rows.append([ascii(cell)[1:-1] for cell in summary.columns()])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
 
     lines = []

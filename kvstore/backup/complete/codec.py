@@ -25,8 +25,9 @@ from xxhash import xxh3_64_intdigest
 PIECE_BYTES: Final = 1 << 20
 BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
 _VERSION: Final = 1
-_FIRST_LINE: Final = re.compile(rb"kvstore (?P<kind>[a-z]+) (?P<version>[0-9]+)\n")
-_BLOCK_HEAD: Final = Struct(">IQ")
+_FIRST_LINE: Final = re.compile(rb"kvstore (?P<kind>[a-z]+) (?P<version>[0-9]+)\n")  # "kvstore backup 1\n"
+_BLOCK_HEAD: Final = Struct(">IQ")  # the length and the checksum of a block
+_END_BLOCK: Final = b""
 _LEVEL: Final = -1  # highest Zstandard level without entropy coding; entropy coding would halve the speed
 _COPY_LEVEL: Final = -100_000  # a Zstandard level that hardly looks for matches, and so is nearly a plain copy
 KEYS_MAX: Final = 100  # maximum number of keys in a key file
@@ -61,6 +62,7 @@ def read_keys(path: Path | None) -> list[bytes]:
         return []
     try:
         with path.open("rb") as file:
+            # Bound the read, in case this is the wrong file. Allow 64 digits and as much white space for each key.
             words = file.read(128 * KEYS_MAX).removeprefix(BOM_UTF8).split()
     except OSError as error:
         raise BackupError(f"cannot read the key file {path}: {error.strerror}") from error
@@ -127,17 +129,19 @@ class Encoder:
 
     def __init__(self, kind: str, header: dict[str, Any], key: bytes | None) -> None:
         first_line = f"kvstore {kind} {_VERSION}\n".encode()
-        text = json.dumps({**header, "encrypted": key is not None}, separators=(",", ":")).encode()
-        if len(text) > BLOCK_BYTES_MAX:
-            raise BackupError(f"the header of the {kind} has {len(text)} bytes, and the limit is {BLOCK_BYTES_MAX}")
+        header_json = json.dumps({**header, "encrypted": key is not None}, separators=(",", ":")).encode()
+        if len(header_json) > BLOCK_BYTES_MAX:
+            raise BackupError(
+                f"the header of the {kind} has {len(header_json)} bytes, and the limit is {BLOCK_BYTES_MAX}"
+            )
 
         self._checksum = xxh3_64_intdigest(first_line)
         self._encryptor = None
         if key is not None:
             from cryptography.cobblestone import Cobblestone256Encryptor
 
-            self._encryptor = Cobblestone256Encryptor(key, first_line + text)
-        self.start = first_line + self._block(text)
+            self._encryptor = Cobblestone256Encryptor(key, first_line + header_json)
+        self.start = first_line + self._block(header_json)
 
     def add(self, compressed: bytes) -> bytes:
         if self._encryptor is None:
@@ -146,13 +150,14 @@ class Encoder:
 
     def finish(self) -> bytes:
         rest = self._encryptor.finalize() if self._encryptor else b""
-        return self._blocks(rest) + self._block(b"")
+        return self._blocks(rest) + self._block(_END_BLOCK)
 
     def _blocks(self, data: bytes) -> bytes:
         starts = range(0, len(data), BLOCK_BYTES_MAX)
         return b"".join([self._block(data[start : start + BLOCK_BYTES_MAX]) for start in starts])
 
     def _block(self, data: bytes) -> bytes:
+        """Encode the next block, and advance the chain of checksums."""
         self._checksum = xxh3_64_intdigest(data, self._checksum)
         return _BLOCK_HEAD.pack(len(data), self._checksum) + data
 
@@ -178,10 +183,10 @@ class Decoder:
 
         self.offset = len(first_line)  # how much of the file has been read
         self.checksum = xxh3_64_intdigest(first_line)  # of everything that has been read
-        text = self.next_block()
-        self._context = first_line + text
+        header_json = self.next_block()
+        self._context = first_line + header_json  # the encryption authenticates these bytes too
         try:
-            self.header: dict[str, Any] = json.loads(text)
+            self.header: dict[str, Any] = json.loads(header_json)
             self.is_encrypted = bool(self.header.pop("encrypted"))
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise self.corrupt("its header is invalid") from error
@@ -215,12 +220,13 @@ class Decoder:
         if not self._keys:
             raise KeyNeeded(f"{self.name} is encrypted; give its key with --key-file")
 
-        # The encrypted body begins with a check value for its key, so wrong keys are rejected before any decryption.
+        # Try all keys side by side. The encrypted body begins with a check value for its key, so the wrong keys drop
+        # out before any decryption, and `plaintext` is always that of the right key.
         decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
-        for block in chain(self.blocks(), [b""]):
+        for block in chain(self.blocks(), [_END_BLOCK]):
             for key, decryptor in list(decryptors.items()):
                 try:
-                    data = decryptor.update(block) if block else decryptor.finalize()
+                    plaintext = decryptor.finalize() if block == _END_BLOCK else decryptor.update(block)
                 except InvalidTag:
                     del decryptors[key]
                 else:
@@ -230,7 +236,7 @@ class Decoder:
                     f"{self.name} was encrypted with another key, or has been tampered with; "
                     "a key file may hold several keys, one on each line"
                 )
-            yield data
+            yield plaintext
 
     def next_block(self) -> bytes:
         """Read one block and verify its checksum. An empty block marks the end of the file."""
@@ -268,12 +274,12 @@ class Recoder:
     def add(self, part: bytes) -> Iterator[bytes]:
         """Yield the bytes of the new file that correspond to the next input part. Raises BackupError."""
         file = io.BytesIO(part)
-        self._decoder.file = file
+        self._decoder.file = file  # the decoder continues its chain of checksums in this part
         while file.tell() < len(part):
             data = self._decoder.next_block()
-            self.is_complete = not data
+            self.is_complete = data == _END_BLOCK
             if self._encoder is not None:
-                yield self._encoder.add(data) if data else self._encoder.finish()
+                yield self._encoder.finish() if self.is_complete else self._encoder.add(data)
         if self._encoder is None:
             yield part
 

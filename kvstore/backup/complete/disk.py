@@ -13,7 +13,7 @@ from kvstore.common.fsync import sync_directory
 from kvstore.common.room import require_disk
 from kvstore.errors import KvError
 
-PART: Final = ".part"
+PART: Final = ".part"  # the suffix of a file that is still being written
 
 
 def check_room(folder: Path, needed: int, what: str = "write a backup") -> None:
@@ -44,7 +44,7 @@ def replacing(path: Path, suffix: str = PART) -> Iterator[IO[bytes]]:
     if path.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
     part = path.with_name(path.name + suffix)
-    part.unlink(missing_ok=True)
+    part.unlink(missing_ok=True)  # left by a crash, or in use by another writer, which then fails the check below
     with create_private(part) as file:
         try:
             yield file
@@ -71,6 +71,7 @@ def write_behind(file: IO[bytes], data: bytes | memoryview) -> None:
     start = file.tell()
     file.write(data)
     if sys.platform == "linux" and data:
+        # On Linux, this advice starts the write-back of dirty pages without waiting for it.
         os.posix_fadvise(file.fileno(), start, len(data), os.POSIX_FADV_DONTNEED)
 
 

@@ -77,6 +77,7 @@ class FolderDriver:
     """The driver for a local folder. It ignores timeouts, so a caller that must not hang calls it in a thread."""
 
     def __init__(self, root: Path, check: Callable[[], None] | None) -> None:
+        """`check` raises if `root` is not the expected folder, as when its disk is no longer mounted."""
         self._root = root
         self._check = check or (lambda: None)
 
@@ -87,14 +88,14 @@ class FolderDriver:
             disk.make_folder(target.parent)
             # Members that share a folder may write the same file at the same time.
             with disk.replacing(target, f".{secrets.token_hex(4)}{disk.PART}") as file:
-                synced = 0
+                synced_bytes = 0
                 for piece in pieces:
                     disk.check_room(target.parent, len(piece))
                     file.write(piece)
                     # Sync in steps, because one large fsync would delay the fsyncs of a member's log.
-                    if file.tell() - synced >= PIECE_BYTES:
+                    if file.tell() - synced_bytes >= PIECE_BYTES:
                         disk.sync(file)
-                        synced = file.tell()
+                        synced_bytes = file.tell()
 
     def get(self, path: str, offset: int, seconds: float) -> Iterator[bytes]:
         with self._request(path) as source, source.open("rb") as file:
@@ -131,8 +132,8 @@ class FolderDriver:
             finally:
                 self._check()
         except OSError as error:
-            kind = {FileNotFoundError: Missing, PermissionError: Forbidden}.get(type(error), BucketError)
-            raise kind(f"{self._root / path}: {error.strerror or error}") from error
+            error_class = {FileNotFoundError: Missing, PermissionError: Forbidden}.get(type(error), BucketError)
+            raise error_class(f"{self._root / path}: {error.strerror or error}") from error
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:

@@ -4,8 +4,13 @@ The folder holds an empty file whose name is its identity, and each member notes
 older identity is refused too, since it may have been left under the mount point. `kvctl backup init` creates a newer
 one. An object store needs none: its bucket is never created here, so a request to a vanished one fails by itself.
 
-A member without a note may find the folder empty. If it knows that the folder is in use, it refuses it. If the cluster
-may have used it, the folder gets the oldest possible identity, which works but is reported until another replaces it.
+An identity is PREFIX and a time, so identities are compared as strings. A member's note is one of these, in ascending
+order:
+
+    ""              there is no note, so an empty folder is accepted and gets an identity
+    _IN_USE         the folder is known to be in use, so an empty folder is refused
+    _UNCONFIRMED    the folder was empty though the cluster may have used it; backups work, but a problem is reported
+    PREFIX + time   the folder must have this identity or a newer one
 """
 
 import hashlib
@@ -28,20 +33,24 @@ from kvstore.common.fsync import sync_directory
 log = structlog.get_logger(__name__)
 
 PREFIX: Final = IDENTITY
+_IN_USE: Final = PREFIX
 _UNCONFIRMED: Final = f"{PREFIX}{0:020}"  # the oldest possible identity
-_NOTE: Final = "destination-"  # how the name of a member's note begins
+_NOTE_PREFIX: Final = "destination-"  # how the name of a member's note begins
 _TOUCH_SECONDS: Final = 3600.0
 _FRESH_SECONDS: Final = 600  # how long a new identity can replace one that is dated in the future
 
 
-def _name(seconds_ago: int = 0) -> str:
+def _identity_at(seconds_ago: int) -> str:
     """Return the identity that was new `seconds_ago`. Identities sort by their time."""
     return f"{PREFIX}{time.time_ns() - seconds_ago * 10**9:020}"
 
 
 def initialize(folder: Path, name: str = "") -> str:
-    """Give a folder a new identity, and return it. The folder is created if it is missing. Raises OSError."""
-    name = name or _name()
+    """Give a folder a new identity, and return it. The folder is created if it is missing. Raises OSError.
+
+    The identity is `name`, or by default that of the current time.
+    """
+    name = name or _identity_at(seconds_ago=0)
     disk.make_folder(folder)
     (folder / name).touch(0o600)
     sync_directory(folder)
@@ -70,12 +79,12 @@ def _has_backups(folder: Path) -> bool:
 
 def has_notes(data_dir: Path) -> bool:
     """Whether the member has noted any folder's identity, which earlier releases do not."""
-    return any(data_dir.glob(f"{_NOTE}*"))
+    return any(data_dir.glob(f"{_NOTE_PREFIX}*"))
 
 
 def note_source(source: Path, data_dir: Path) -> None:
     """Tell a restored member that the folder from which it was restored is in use."""
-    for folder in [source, *source.parents][:3]:  # the source may be a backup file or a timeline
+    for folder in [source, *source.parents][:3]:  # the source is FOLDER, FOLDER/FILE or FOLDER/log/TIMELINE
         with suppress(BucketError):
             if newest(folder) or _has_backups(folder):
                 Identity(folder, data_dir).expect()
@@ -93,15 +102,18 @@ class Identity:
         self._may_be_used = may_be_used
         self._lock = threading.Lock()
         path_hash = hashlib.sha256(os.fsencode(folder.absolute())).hexdigest()[:16]
-        self._note = data_dir / f"{_NOTE}{path_hash}"
+        self._note = data_dir / f"{_NOTE_PREFIX}{path_hash}"
 
     def expect(self) -> None:
         """Note that the folder is in use already, so that this member never takes an empty folder for it."""
         if not self._note.exists():
-            self._remember(PREFIX)
+            self._remember(_IN_USE)
 
     def check(self) -> None:
-        """Raise BucketError unless this is the known folder, a newly accepted one, or in its first use."""
+        """Raise BucketError unless this is the known folder, a newly accepted one, or in its first use.
+
+        This also gives a new folder its identity, updates the member's note, and sets `problem` and `is_unconfirmed`.
+        """
         with self._lock:
             noted = self._note.read_text() if self._note.exists() else ""
             current = self._read_identity(noted) or self._create_identity(noted)
@@ -121,7 +133,7 @@ class Identity:
         _keep_fresh(self._folder / current)
 
     def refresh(self) -> None:
-        """Like `check`, but only update `problem`."""
+        """Like `check`, but raise nothing. A refusal shows only in `problem`."""
         with suppress(BucketError, OSError):
             self.check()
 
@@ -141,13 +153,16 @@ class Identity:
             return initialize(self._folder)
         if noted:
             return ""
-        identity = initialize(self._folder, _UNCONFIRMED if self._may_be_used else "")
+        identity = _UNCONFIRMED if self._may_be_used else _identity_at(seconds_ago=0)
+        initialize(self._folder, identity)
         log.info("began a new backup folder", folder=str(self._folder))
         return identity
 
     def _reason_to_refuse(self, noted: str, current: str) -> str:
-        is_dated_in_future = noted >= _name()
-        oldest_accepted = _name(_FRESH_SECONDS) if is_dated_in_future else noted
+        """Return why a folder with the identity `current` must not be used, or "" if it may be."""
+        # A note from a clock that ran ahead would outrank every new identity, so a recent one is accepted then too.
+        is_dated_in_future = noted >= _identity_at(seconds_ago=0)
+        oldest_accepted = _identity_at(seconds_ago=_FRESH_SECONDS) if is_dated_in_future else noted
         if current < oldest_accepted:
             return f"the backup folder has vanished or was replaced; {self._advice}"
 

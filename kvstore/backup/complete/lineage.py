@@ -1,5 +1,8 @@
 """A cluster's lineage: its record of the timelines that preceded a restore or a forced new cluster.
 
+A *timeline* is one unbroken history of one cluster in a backup destination. Its *heartbeat* is the time at which that
+cluster was last known to run.
+
 The lineage is a row of the store, and only a restore writes that row. Every base backup has the lineage in its header.
 A later restore uses it to tell whether another timeline has writes that were neither restored nor deliberately
 discarded (catalog.py).
@@ -25,8 +28,9 @@ class Lineage:
     parent: str = ""  # the timeline whose state the cluster began with
     # Maps each timeline to a position. Its writes up to that position were either restored or deliberately discarded.
     settled: Mapping[str, Position] = field(default_factory=dict)
-    # The time of each timeline's heartbeat when it was left, by its name followed by the identity of the folder that
-    # was restored from. Other members' folders have other heartbeats, and a file or a data directory has none.
+    # Each earlier timeline's heartbeat at the time of the restore. The key is the timeline's name, followed by the
+    # identity of the folder that was restored from, since each member's folder has a heartbeat of its own. The key is
+    # the name alone if the source had no such identity.
     alive: Mapping[str, int] = field(default_factory=dict)
 
     def settles(self, name: str, end: Position) -> bool:
@@ -39,17 +43,23 @@ class Lineage:
         return known is not None and end.entry <= known.entry and end.term <= known.term
 
     def saw_end_of(self, name: str, folder: str, heartbeat: int, own: str) -> bool:
-        """Whether the cluster of the timeline `name` has not run since this lineage's timeline `own` left it."""
+        """Whether the cluster of the timeline `name` has not run since this lineage's cluster took over from it.
+
+        `heartbeat` is that timeline's current heartbeat in the folder with the identity `folder`. It is 0 if there is
+        none, and -1 if it cannot be read. `own` is the name of the timeline that has this lineage.
+        """
         known = self.alive.get(name + folder)
         if known is None:
-            known = self.alive.get(name, started_at(own))
-        # A heartbeat that cannot be read is -1. It is accepted only if the restore could not read it either.
+            known = self.alive.get(name, started_at(own))  # without a record, the takeover was when `own` began
+        # An unreadable heartbeat is accepted only if the restore could not read it either. A missing one is always
+        # accepted, and any other must not have advanced.
         return heartbeat == known or 0 <= heartbeat <= max(known, 0)
 
     def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":
         """Return the lineage of a new cluster that continues the timeline `parent` from the position `at`.
 
-        `parent` is "" if the old cluster shipped no log.
+        `parent` is "" if the old cluster shipped no log. `left_behind` has the ends and the heartbeats of all
+        timelines that the restore has seen.
         """
         ends = list(left_behind.settled.items())
         if parent:
@@ -62,6 +72,7 @@ class Lineage:
         alive: dict[str, int] = {}
         if parent:  # an older timeline without a known heartbeat was left when the parent began
             alive = dict.fromkeys(self.settled, started_at(parent))
+        # Recorded heartbeats override that default, and those of this restore override those of earlier ones.
         alive.update(self.alive)
         alive.update(left_behind.alive)
         return Lineage(parent or self.parent, settled, alive)

@@ -2,6 +2,7 @@
 
 import math
 import os
+import posixpath
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -19,7 +20,16 @@ _CHUNK_RETRIES: Final = 5
 _DOWNLOAD_SECONDS: Final = 3600.0  # total time limit for one download request, even if data keeps arriving
 _DOWNLOAD_PIECE_BYTES: Final = 256 << 10
 
-_STATUS: Final = re.compile(r"status code: (\d{3})")
+# Such as "s3://bucket" or "https://bucket.s3.amazonaws.com".
+_S3_URL: Final = re.compile(r"(?i)s3a?://|https://[^/]*\.(amazonaws|r2\.cloudflarestorage)\.com")
+_NO_RESPONSE: Final = 0  # in place of an HTTP status
+
+# Patterns in obstore's error messages.
+_STATUS: Final = re.compile(r"status code: (?P<status>\d{3})")
+# Such as "InvalidCertificate(UnknownIssuer" or "InvalidCertificate(Other(OtherError(CaUsedAsEndEntity".
+_BAD_CERTIFICATE: Final = re.compile(r"InvalidCertificate\(\s*(?:Other\w*\(\s*)*(?P<reason>\w+)")
+# Such as 'failed to parse "maybe" as boolean'. The group that matches is the rejected value.
+_BAD_VALUE: Final = re.compile(r'failed to parse "(.*)" as|Invalid encryption type: (.*?)\. ')
 _BAD_CREDENTIALS: Final = re.compile("SignatureDoesNotMatch|InvalidAccessKeyId|ExpiredToken|InvalidToken|TimeTooSkewed")
 _WANTS_CHECKSUM: Final = re.compile("checksum|content-?md5", re.IGNORECASE)
 _ADVICE: Final = {  # maps a pattern in an error message to advice on which setting to change
@@ -64,7 +74,7 @@ class ObjectDriver:
     def files(self, folder: str, after: str, seconds: float) -> list[Stored]:
         with self._errors("s3:ListBucket"):
             client = self._client(seconds)
-            if after:
+            if after:  # only the recursive listing can start at a name; the loop below drops the files of subfolders
                 objects = client.list(folder, offset=f"{folder}/{after}").collect()
             else:
                 objects = client.list_with_delimiter(folder or None)["objects"]
@@ -79,7 +89,7 @@ class ObjectDriver:
     def folders(self, folder: str, seconds: float) -> list[str]:
         with self._errors("s3:ListBucket"):
             prefixes = self._client(seconds).list_with_delimiter(folder or None)["common_prefixes"]
-            return [prefix.rstrip("/").rpartition("/")[2] for prefix in prefixes]
+            return [posixpath.basename(prefix.rstrip("/")) for prefix in prefixes]
 
     def delete(self, path: str, seconds: float) -> None:
         with self._errors("s3:DeleteObject"):
@@ -91,25 +101,27 @@ class ObjectDriver:
         """Return a cached client for this timeout. The timeout is rounded up, so that few clients are needed."""
         from obstore.store import from_url
 
-        timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))
+        timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))  # the next power of two
         headers = {}
         if is_small_put and self._sends_checksums:
             # Object Lock needs this header in PutObject. S3 refuses it in a request that has no checksum.
             headers["x-amz-sdk-checksum-algorithm"] = "SHA256"
 
-        key = (timeout, retries, is_download, self._sends_checksums, *headers)
-        if key not in self._clients:
+        cache_key = (timeout, retries, is_download, self._sends_checksums, *headers)
+        if cache_key not in self._clients:
             _check_environment()
             options: Any = {"timeout": timeout, "connect_timeout": timeout, "default_headers": headers}
             if is_download:
                 options |= {"timeout": timedelta(seconds=_DOWNLOAD_SECONDS), "read_timeout": timeout}
             options |= _options_of_environment()
             retry: RetryConfig = {"max_retries": retries, "retry_timeout": 2 * timeout}
-            self._clients[key] = from_url(self._url, client_options=options, retry_config=retry, **self._s3_options())
-        return self._clients[key]
+            self._clients[cache_key] = from_url(
+                self._url, client_options=options, retry_config=retry, **self._s3_options()
+            )
+        return self._clients[cache_key]
 
     def _s3_options(self) -> dict[str, Any]:
-        if not re.match(r"(?i)s3a?://|https://[^/]*\.(amazonaws|r2\.cloudflarestorage)\.com", self._url):
+        if not _S3_URL.match(self._url):
             return {}
         # Not every store supports bulk deletion, and files are deleted one by one anyway.
         options: dict[str, Any] = {"disable_bulk_delete": True}
@@ -121,7 +133,11 @@ class ObjectDriver:
 
     @contextmanager
     def _errors(self, permission: str) -> Iterator[None]:
-        """Turn obstore's errors into BucketError. `permission` is the one that the request needs."""
+        """Turn obstore's errors into BucketError. `permission` is the one that the request needs.
+
+        If the store demands a checksum for a put, this turns checksums on and raises Transient, so that the put is
+        retried.
+        """
         try:
             from obstore.exceptions import BaseError
         except ModuleNotFoundError:
@@ -179,7 +195,7 @@ def _classified(error: Exception, text: str, details: str, permission: str) -> B
         return setup_error
 
     match = _STATUS.search(text)
-    status = int(match[1]) if match else 0
+    status = int(match["status"]) if match else _NO_RESPONSE
     if "InvalidObjectState" in text:
         return Archived(f"{text}; the file is archived, so first restore it in the object store")
     if status == 404 or isinstance(error, FileNotFoundError):
@@ -191,16 +207,17 @@ def _classified(error: Exception, text: str, details: str, permission: str) -> B
 
 def _setup_error(text: str, details: str) -> BucketError | None:
     """Return an error with advice if a certificate or a setting is the cause."""
-    bad_certificate = re.search(r"InvalidCertificate\(\s*(?:Other\w*\(\s*)*(\w+)", details)
+    bad_certificate = _BAD_CERTIFICATE.search(details)
     if bad_certificate:
-        reason = bad_certificate[1]
+        reason = bad_certificate["reason"]
         text += f"; the store's certificate was rejected ({reason})"
         if reason == "UnknownIssuer":
             text += "; set AWS_CA_BUNDLE to the file of its CA"
         return Transient(text)
 
-    bad_value = re.search(r'failed to parse "(.*)" as|Invalid encryption type: (.*?)\. ', text)
+    bad_value = _BAD_VALUE.search(text)
     if bad_value:
+        # The message has the value but not its variable, so look for the variables with that value.
         variables = [name for name in os.environ if name.startswith("AWS_")]
         suspects = [name for name in variables if os.environ[name] in bad_value.groups()]
         return BucketError(f"{text}; check {' and '.join(suspects) or 'the environment variables'}")
@@ -212,12 +229,13 @@ def _setup_error(text: str, details: str) -> BucketError | None:
 
 
 def _outage_error(status: int, text: str, details: str) -> Transient | None:
-    """Return an error if the store is slow, overloaded or unreachable. `status` is 0 if there was no response."""
-    if re.search("Timeout|TimedOut|timed out", text + details) and status in (0, 400, 408):
+    """Return an error if the store is slow, overloaded or unreachable."""
+    # S3 reports its own RequestTimeout with the status 400.
+    if re.search("Timeout|TimedOut|timed out", text + details) and status in (_NO_RESPONSE, 400, 408):
         return TimedOut(f"{text}; the store did not respond in time")
 
     is_unavailable = status >= 500 or status == 429
-    is_unreachable = not status and "HTTP error" in text
+    is_unreachable = status == _NO_RESPONSE and "HTTP error" in text
     if not is_unavailable and not is_unreachable:
         return None
     if "ConnectionRefused" in details:

@@ -4,6 +4,10 @@ A cluster deletes only what it has written itself: the files of its timeline, an
 the cluster. Within a timeline, the oldest base backups are deleted first, and then the log parts that no remaining base
 backup needs. So whatever is left can be restored, even if the process exits midway or another member prunes at the same
 time.
+
+There are two kinds of backups. `prune_files` handles the standalone files that backup jobs write. `prune_log` handles a
+*timeline*, the shipped log of one cluster: complete *base* backups, and log *parts* with the entries after them. Bases
+and parts are ordered by `last`, the index of their last entry.
 """
 
 import shutil
@@ -50,10 +54,13 @@ def prune_files(
 
     A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. These files are
     counted separately. If `has_failed` is true, no other files are deleted. Files dated after `newest` are kept but not
-    counted, since their dates may come from a wrong clock. A final error reports the files that escape `keep`.
+    counted, since their dates may come from a wrong clock. At the end, an error reports the files that
+    stay only because they are unreadable or dated in the future.
 
-    schedules: the `keep` of each backup schedule, by name. That many of a schedule's own backups stay, whatever `keep`
-    is. Files of no schedule stay as long as the largest of these numbers keeps them.
+    newest: the header of the backup that the current job has just taken.
+    has_failed: whether the current job has failed to copy that backup.
+    schedules: how many backups each schedule retains, by name. That many of a schedule's own backups stay, even if
+    `keep` is lower. For a file of no schedule, the limit is the largest of `keep` and these numbers.
     """
     files = job_files(bucket)
     if not newest.timeline and len(files) > keep:
@@ -75,7 +82,7 @@ def prune_files(
             continue
         if not _is_same_cluster(header, newest):
             continue
-        if plain_name > newest.file_name:
+        if plain_name > newest.file_name:  # names sort by time
             if header.time_ns > newest.time_ns + _CONCURRENT_NS:
                 skipped.append(f"{bucket.url(name)} is dated in the future")
             continue
@@ -99,17 +106,17 @@ class _Retention:
         self._keep_by_schedule = schedules
         self._largest_keep = max([keep, *schedules.values()])
         self._has_failed = has_failed
-        self._successful = 0
+        self._successful_count = 0
         self._successful_by_schedule: Counter[str] = Counter()
-        self._uncopied = 0
+        self._uncopied_count = 0
         self._last_kept = newest
         self.count_kept(newest, is_uncopied=has_failed)
 
     def count_kept(self, header: Header, is_uncopied: bool) -> None:
         if is_uncopied:
-            self._uncopied += 1
+            self._uncopied_count += 1
         else:
-            self._successful += 1
+            self._successful_count += 1
             self._successful_by_schedule[_schedule_of(header)] += 1
 
         # An uncopied file must not supersede a successful one. After a failure, only uncopied files are examined.
@@ -118,9 +125,9 @@ class _Retention:
 
     def is_full(self, is_uncopied: bool) -> bool:
         """Whether even the largest `keep` needs no further file of this kind."""
-        if is_uncopied and self._uncopied >= self._largest_keep:
+        if is_uncopied and self._uncopied_count >= self._largest_keep:
             return True
-        return self._successful >= self._largest_keep
+        return self._successful_count >= self._largest_keep
 
     def is_surplus(self, header: Header, is_uncopied: bool) -> bool:
         """Whether enough newer files are kept."""
@@ -131,7 +138,7 @@ class _Retention:
         schedule_keep = self._keep_by_schedule[schedule]
         if schedule_keep <= 0:  # this schedule keeps all its backups
             return False
-        return self._successful >= self._keep and self._successful_by_schedule[schedule] >= schedule_keep
+        return self._successful_count >= self._keep and self._successful_by_schedule[schedule] >= schedule_keep
 
     def is_superseded(self, header: Header) -> bool:
         """Whether the file of a later attempt of the same job is kept."""
@@ -142,7 +149,8 @@ class _Retention:
 
 def _schedule_of(header: Header) -> str:
     """Return the name of the schedule that took a backup, or "". A scheduled task has the id NAME@TIME."""
-    return header.job.rpartition("@")[0]
+    schedule, _, _ = header.job.rpartition("@")
+    return schedule
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:
@@ -170,18 +178,22 @@ def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Contai
     if not usable:
         return None
 
-    candidates = usable[: 1 - BASES_MIN]  # beginning with any of these leaves at least BASES_MIN base backups
+    # Keep the newest base from which `since` can be restored, provided that enough newer bases follow it.
+    newer_bases_min = BASES_MIN - 1
+    candidates = usable[:-newer_bases_min]
     old_enough = [base for base in candidates if base.time <= since]
     oldest_needed = max(old_enough, default=bases[0])
 
     oldest_kept = oldest_needed
     folder = timeline.bucket.folder
-    if folder is not None:
+    if folder is not None:  # a local disk, and not an object store
         _remove_abandoned(folder, ABANDONED_SECONDS)
-        room = shutil.disk_usage(folder).free + _size_from(0, bases, parts)
+        # The log could use the free space and what it takes now. It gets a share of that, and must leave room for the
+        # reserve and for its next base backup. Give up the oldest bases until it fits.
+        room = shutil.disk_usage(folder).free + _size_kept_from(index=0, bases=bases, parts=parts)
         limit = min(room // DISK_SHARE, room - reserve_bytes(folder, store_bytes) - store_bytes)
         for base in usable:
-            if base > oldest_kept and _size_from(oldest_kept.last, bases, parts) > limit:
+            if base > oldest_kept and _size_kept_from(oldest_kept.last, bases, parts) > limit:
                 oldest_kept = base
 
     _delete_before(timeline, oldest_kept.last, bases, parts)
@@ -192,7 +204,7 @@ def drop_before(timeline: Timeline, index: int) -> None:
     """Delete the files that precede the base backup at log index `index`. Raises BackupError, OSError."""
     _delete_before(timeline, index, timeline.bases(), timeline.parts())
     if timeline.bucket.folder is not None:
-        _remove_abandoned(timeline.bucket.folder, 0)
+        _remove_abandoned(timeline.bucket.folder, min_age_seconds=0)
 
 
 def _delete_before(timeline: Timeline, index: int, bases: list[Base], parts: list[Part]) -> None:
@@ -204,16 +216,16 @@ def _delete_before(timeline: Timeline, index: int, bases: list[Base], parts: lis
             timeline.bucket.delete(part.name)
 
 
-def _size_from(index: int, bases: list[Base], parts: list[Part]) -> int:
+def _size_kept_from(index: int, bases: list[Base], parts: list[Part]) -> int:
     """Return the disk space of the files that `_delete_before` would leave for this index."""
     part_sizes = [max(part.size, _BLOCK_BYTES) for part in parts if part.last > index]
     base_sizes = [base.size for base in bases if base.last >= index]
     return sum(part_sizes) + sum(base_sizes)
 
 
-def _remove_abandoned(folder: Path, seconds: float) -> None:
+def _remove_abandoned(folder: Path, min_age_seconds: float) -> None:
     """Remove the temporary files of members that were killed while they wrote them."""
     for path in folder.rglob(f"*{disk.PART}"):
         with suppress(FileNotFoundError):
-            if path.stat().st_mtime <= time.time() - seconds:
+            if path.stat().st_mtime <= time.time() - min_age_seconds:
                 path.unlink()

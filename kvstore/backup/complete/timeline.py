@@ -34,10 +34,14 @@ IDENTITY: Final = ".kvstore-destination-"  # how the name of the file that ident
 KIND: Final = "log"
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
-_STARTED: Final = "%Y-%m-%dT%H-%M-%S.%fZ"
+_UNREADABLE: Final = -1  # as the time of a Heartbeat
+_START_TIME_FORMAT: Final = "%Y-%m-%dT%H-%M-%S.%fZ"
+# The start time, the cluster id and a random suffix: "2025-03-01T12-00-00.000000Z-00c0ffee00c0ffee-9f3a".
 _TIMELINE: Final = re.compile(
     r"(?P<started>\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(?P<cluster>[0-9a-f]{16})-[0-9a-f]+", re.ASCII
 )
+# The groups are the fields of Base and Part, in order: "base/00000000000000000042-17-1740830400000000000.db", and
+# "parts/00000000000000000050-43-812-1740830401000000000.log".
 _BASE: Final = re.compile(BASES + r"/(\d{20})-(\d+)-(\d+)\.db", re.ASCII)
 _PART: Final = re.compile(PARTS + r"/(\d{20})-(\d+)-(\d+)-(\d+)\.log", re.ASCII)
 
@@ -84,12 +88,12 @@ class PartHeader(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """Says that the cluster was running at a cluster time, and had acknowledged nothing after an entry by then.
+    """Says that the cluster was running at `time`, and had acknowledged nothing after the log index `entry` by then.
 
     It tells an idle cluster from one that has ended, or whose log is no longer shipped.
     """
 
-    time: int = 0  # 0 if there is no heartbeat, as with earlier releases, and -1 if it cannot be read
+    time: int = 0  # 0 if there is no heartbeat, as with earlier releases, and _UNREADABLE if it cannot be read
     entry: int = 0
 
 
@@ -102,7 +106,7 @@ class Span(NamedTuple):
 
 def new_name(cluster_id: int, time_ns: int) -> str:
     started = datetime.fromtimestamp(time_ns / 1e9, UTC)
-    return f"{started:{_STARTED}}-{cluster_id:016x}-{secrets.token_hex(2)}"
+    return f"{started:{_START_TIME_FORMAT}}-{cluster_id:016x}-{secrets.token_hex(2)}"
 
 
 def is_name(name: str) -> bool:
@@ -115,7 +119,7 @@ def started_at(name: str) -> int:
     if match is None:
         return 0
     try:
-        started = datetime.strptime(match["started"], _STARTED).replace(tzinfo=UTC)
+        started = datetime.strptime(match["started"], _START_TIME_FORMAT).replace(tzinfo=UTC)
     except ValueError:
         return 0
     return int(started.timestamp() * 1e9)
@@ -145,6 +149,7 @@ def corruption_mark(path: str) -> str:
 def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
     """Return the log files that hold the entries after `index`, in order, up to the first gap."""
     chain: list[Part] = []
+    # Parts may overlap. Of those that begin at the same entry, take the longest.
     for part in sorted(parts, key=lambda part: (part.first, -part.last)):
         if part.first <= index + 1 <= part.last:
             chain.append(part)
@@ -156,7 +161,8 @@ def spans(bases: Sequence[Base], parts: Sequence[Part]) -> list[Span]:
     """Return the periods that these files can restore, oldest first. Log entries are missing between the periods."""
     periods: list[Span] = []
     for base in sorted(bases):
-        if not periods or periods[-1].end.last < base.last:
+        begins_period = not periods or periods[-1].end.last < base.last
+        if begins_period:
             chain = chain_after(base.last, parts)
             periods.append(Span(base, chain[-1] if chain else base))
     return periods
@@ -182,6 +188,7 @@ class Timeline:
 
     def parts(self, after: int = 0) -> list[Part]:
         """Return the log files that have entries after index `after`, ordered by their last entries."""
+        # A name begins with its zero-padded last index, so the listing can skip the earlier parts.
         return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
 
     def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
@@ -220,17 +227,17 @@ class Timeline:
     def heartbeat(self) -> Heartbeat:
         try:
             with self.bucket.open(ALIVE) as file:
-                fields = codec.Decoder(file, self.bucket.url(ALIVE), ALIVE, ()).header
+                fields = codec.Decoder(file, self.bucket.url(ALIVE), kind=ALIVE).header
             return Heartbeat(int(fields["time"]), int(fields["entry"]))
         except Transient:
             raise
         except Missing:
             return Heartbeat()
         except (codec.BackupError, LookupError, TypeError, ValueError):
-            return Heartbeat(time=-1)
+            return Heartbeat(time=_UNREADABLE)
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
-        self.bucket.put(ALIVE, b"".join(codec.encode(ALIVE, heartbeat._asdict(), [])))
+        self.bucket.put(ALIVE, b"".join(codec.encode(ALIVE, heartbeat._asdict(), pieces=[])))
 
     def write_part(self, part: Part, header: PartHeader, body: bytes, key: bytes | None) -> Part:
         """Store a part, and return it with the size of its file."""
@@ -244,11 +251,11 @@ def body_of(part: Part, decoder: codec.Decoder) -> bytes:
 
     A few compressed bytes can expand to gigabytes, so fail if the entries exceed the size given in the file name.
     """
-    left = part.data_bytes + ENTRY_HEAD.size * (part.last - part.first + 1)
+    bytes_left = part.data_bytes + ENTRY_HEAD.size * (part.last - part.first + 1)
     pieces = []
     for piece in decoder.pieces():
-        left -= len(piece)
-        if left < 0:
+        bytes_left -= len(piece)
+        if bytes_left < 0:
             raise decoder.corrupt("it holds more than its name says")
         pieces.append(piece)
     return b"".join(pieces)

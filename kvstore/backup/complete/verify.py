@@ -1,4 +1,12 @@
-"""Reads every file of a backup destination, and reports what can be restored. Everything here blocks."""
+"""Reads every file of a backup destination, and reports what can be restored. Everything here blocks.
+
+A destination has standalone backup files and *timelines*. A timeline is the shipped log of one cluster: complete *base*
+backups, log *parts* with the entries after them, and a heartbeat (`alive`) with the cluster's newest entry. The field
+`last` of a base or a part is the index of its last entry.
+
+A *mark* is a small file that tells the members that a file is corrupt. It is empty, unless a deep verification wrote
+it.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -40,11 +48,13 @@ class Verifier:
         self._is_deep = is_deep
         self._on_progress = on_progress
         self._corrupt: dict[str, str] = {}  # the problem of each corrupt file, by its path in the destination
-        self._needed: set[str] = set()  # those of them that no later base backup or timeline has replaced
+        self._corrupt_but_needed: set[str] = set()  # corrupt files that no later base backup or timeline has replaced
         self._intact: set[str] = set()  # the files that were read without a problem
         self._has_read_rows = is_deep  # false once a file could not be decoded for lack of a key
 
     def backup_file(self, bucket: Bucket, listed: Listed) -> None:
+        """Verify a standalone backup file."""
+
         def read() -> bool:
             with bucket.open(listed.name) as file:
                 return self._read_archive(Archive(file, bucket.url(listed.name), self._keys))
@@ -54,7 +64,7 @@ class Verifier:
                 f"{bucket.url(listed.name)} is a snapshot in etcd's format, which `kvctl snapshot status` checks"
             )
         else:
-            self._checked(read, listed.name, listed.size)
+            self._read_and_record(read, listed.name, listed.size)
 
     def timeline(self, catalog: Catalog, summary: Summary, wait_seconds: int = SHIPPING_SECONDS) -> list[Span]:
         """Verify the files of a timeline, and return the periods that the intact files can restore."""
@@ -66,6 +76,7 @@ class Verifier:
         for before, after in pairwise(periods):
             self._warn(f"{location} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}")
 
+        # The cluster of a superseded timeline has been replaced, so there are no further entries to wait for.
         is_superseded = any(other.supersedes(summary) for other in catalog.timelines)
         problem = _problem_at_end(summary, periods, 0 if is_superseded else wait_seconds)
         if not problem:
@@ -74,7 +85,7 @@ class Verifier:
             self._warn(problem)  # no member could repair it, and the newest state does not depend on it
         else:
             self.findings.problems.append(problem)
-            self._needed |= self._corrupt.keys() - corrupt_before
+            self._corrupt_but_needed |= self._corrupt.keys() - corrupt_before
         return periods
 
     def publish(self, catalog: Catalog, *, deletes: bool) -> None:
@@ -85,7 +96,7 @@ class Verifier:
         root = Bucket(catalog.location)
         timelines = [summary for summary in catalog.timelines if summary.timeline.name]
         paths: list[str] = []
-        if catalog.named:
+        if catalog.named:  # the user has asked for one timeline only
             timelines = [summary for summary in timelines if summary.name == catalog.named]
         else:
             paths += [file.name for file in job_files(root)]
@@ -101,13 +112,13 @@ class Verifier:
 
     def _delete_corrupt(self, root: Bucket, paths: list[str]) -> None:
         """Delete the corrupt files among `paths` that are not needed, and remove them from that list."""
-        deletable = set(paths) - self._needed
+        deletable = set(paths) - self._corrupt_but_needed
         for path in self._corrupt.keys() & deletable:
             root.delete(path)
             paths.remove(path)
             problem = self._corrupt[path]
             self.findings.problems.remove(problem)
-            cause, _, _ = problem.partition("; ")
+            cause, _, _ = problem.partition("; ")  # drops the advice that follows the cause
             self._warn(f"deleted, because {cause}")
 
     def _update_marks(self, root: Bucket, folder: str, paths: list[str]) -> None:
@@ -122,29 +133,35 @@ class Verifier:
                 root.put(mark, content)
 
         for mark, size in mark_sizes.items():
-            if mark not in path_by_mark or self._refutes_mark(path_by_mark[mark], is_deep_mark=size > 0):
+            is_file_gone = mark not in path_by_mark
+            if is_file_gone or self._refutes_mark(path_by_mark[mark], is_deep_mark=size > 0):
                 root.delete(mark)
 
     def _refutes_mark(self, path: str, *, is_deep_mark: bool) -> bool:
         """Whether this verification has shown that a file which is marked as corrupt is intact."""
         if is_deep_mark and not self._has_read_rows:
-            return False  # only --deep can tell that what it has found is gone
+            return False  # corrupt rows show only if the rows are read
         return path in self._intact and path not in self._corrupt
 
     def _intact_bases(self, summary: Summary) -> Iterator[Base]:
         for base in summary.bases:
             read = partial(self._read_base, summary, base)
-            if self._checked(read, _path(summary, base), base.size):
+            if self._read_and_record(read, _path(summary, base), base.size):
                 yield base
 
     def _intact_parts(self, summary: Summary) -> Iterator[Part]:
-        fingerprints: dict[int, str] = {}
+        """Read the parts in parallel, and yield those that are intact and continue the part before them.
+
+        A part's header has fingerprints of its last entry and of the entry before its first. If two parts disagree
+        about an entry, they come from different histories. An unknown fingerprint is empty, and is not compared.
+        """
+        fingerprints: dict[int, str] = {}  # by log index
         with ThreadPoolExecutor(DOWNLOADS) as pool:
             for start in range(0, len(summary.parts), _BATCH):
                 batch = summary.parts[start : start + _BATCH]
                 reads = [pool.submit(self._read_part, summary, part) for part in batch]
                 for part, read in zip(batch, reads, strict=True):
-                    header = self._checked(read.result, _path(summary, part), part.size)
+                    header = self._read_and_record(read.result, _path(summary, part), part.size)
                     if header is None:
                         continue
 
@@ -161,7 +178,7 @@ class Verifier:
         self._corrupt.setdefault(path, f"{url} does not continue the part before it")
         self.findings.problems.append(self._corrupt[path])
 
-    def _checked(self, read: Callable[[], T], path: str, size: int) -> T | None:
+    def _read_and_record(self, read: Callable[[], T], path: str, size: int) -> T | None:
         """Read a file and record the outcome. Returns the result of `read`, or None if the file cannot be used."""
         self._on_progress(size)
         try:
@@ -184,33 +201,39 @@ class Verifier:
             return self._read_archive(archive)
 
     def _read_archive(self, archive: Archive) -> bool:
-        if self._can_decode(archive.decoder):
-            if self._is_deep:
-                archive.verify_rows()
-            else:
-                archive.verify()
+        """Verify a backup, or raise. The result is always True, to differ from the None of `_read_and_record`."""
+        self._warn_if_plaintext(archive.decoder)
+        if self._lacks_key(archive.decoder):
+            self._verify_checksums_only(archive.decoder)
+        elif self._is_deep:
+            archive.verify_rows()
+        else:
+            archive.verify()
         return True
 
     def _read_part(self, summary: Summary, part: Part) -> PartHeader:
         with summary.timeline.open_part(part, self._keys) as (header, decoder):
-            if summary.timeline.name not in ("", header.timeline):
+            if summary.timeline.name and summary.timeline.name != header.timeline:
                 raise BackupError(f"{decoder.name} belongs to timeline {header.timeline}")
-            if self._can_decode(decoder):
-                body_of(part, decoder)
+            self._warn_if_plaintext(decoder)
+            if self._lacks_key(decoder):
+                self._verify_checksums_only(decoder)
+            else:
+                body_of(part, decoder)  # raises if the body is corrupt
             return header
 
-    def _can_decode(self, decoder: Decoder) -> bool:
-        """Whether the body can be decoded. If it is encrypted and there is no key, verify only its checksums."""
+    def _warn_if_plaintext(self, decoder: Decoder) -> None:
         if self._keys and not decoder.is_encrypted:
             self._warn("some files are not encrypted, so the key does not prove who wrote them")
-        if self._keys or not decoder.is_encrypted:
-            return True
 
+    def _lacks_key(self, decoder: Decoder) -> bool:
+        return decoder.is_encrypted and not self._keys
+
+    def _verify_checksums_only(self, decoder: Decoder) -> None:
         self._warn("without --key-file, only the checksums of encrypted files were verified")
         self._has_read_rows = False
-        for _ in decoder.blocks():
+        for _ in decoder.blocks():  # reading a block verifies its checksum
             pass
-        return False
 
     def _warn(self, text: str) -> None:
         if text not in self.findings.warnings:

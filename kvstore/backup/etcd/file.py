@@ -56,14 +56,14 @@ def verify(path: Path, on_progress: OnProgress) -> None:
         )
 
     digest = hashlib.sha256()
-    left = size - HASH_BYTES
+    bytes_left = size - HASH_BYTES
     with path.open("rb") as file:
-        while left:
-            piece = file.read(min(_PIECE_BYTES, left))
+        while bytes_left:
+            piece = file.read(min(_PIECE_BYTES, bytes_left))
             if not piece:
                 raise SnapshotFileError(f"{path} was truncated while it was being read; copy it again")
             digest.update(piece)
-            left -= len(piece)
+            bytes_left -= len(piece)
             on_progress(len(piece))
         if file.read(HASH_BYTES) != digest.digest():
             raise SnapshotFileError(
@@ -93,11 +93,11 @@ def status(path: Path, on_progress: OnProgress) -> SnapshotStatus:
             for bucket in reader.buckets:
                 checksum = google_crc32c.extend(checksum, bucket)
                 for rows in reader.rows(bucket):
-                    page = b"".join([part for row in rows for part in row])
+                    page = b"".join([key + value for key, value in rows])
                     checksum = google_crc32c.extend(checksum, page)
                     total_rows += len(rows)
                     on_progress(len(page))
-                    if bucket == schema.KEY:
+                    if bucket == schema.KEY:  # its rows are in the order of revisions, so the last one is the newest
                         last_row, _ = rows[-1]
                         revision, _, _ = schema.split_revision(last_row)
         except BboltError as error:

@@ -5,6 +5,8 @@ the state is given a fixed applied index and term (INDEX and TERM). Every member
 
 The file is read once, in the order of revisions, so that later rows of a key replace earlier ones. Everything in the
 file is validated like a client's request and encoded again, because the member later trusts its store.
+
+`schema` names the buckets (tables) and rows of etcd's file, and `store_schema` names the rows of the store.
 """
 
 from collections.abc import Iterator
@@ -19,11 +21,11 @@ from kvstore.backup.etcd import schema, ttls
 from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.etcd.file import OnProgress
 from kvstore.backup.etcd.quotas import quota_rows
-from kvstore.mvcc import schema as rows
+from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
 from kvstore.mvcc.leases import LeaseRow, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, LiveBytes
-from kvstore.mvcc.store import MvccStore, StateRow
+from kvstore.mvcc.store import REVISION_EMPTY, MvccStore, StateRow
 from kvstore.mvcc.ttls import ttl_bytes
 from kvstore.pb.auth_pb2 import Role, User
 from kvstore.pb.command_pb2 import EntryRecord, HistoryState
@@ -69,11 +71,11 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
 
 def _compact_revision(meta: dict[bytes, bytes]) -> int:
     """Return the revision of etcd's last requested compaction, whether or not it had finished."""
-    nothing = schema.revision_row(0, 0)  # etcd accepts a compaction to revision 0, and records it
+    not_compacted = schema.revision_row(revision=0, sub=0)  # etcd accepts a compaction to revision 0, and records it
     newest = 0
     for name in (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION):
-        row = meta.get(name, nothing)
-        if row != nothing:
+        row = meta.get(name, not_compacted)
+        if row != not_compacted:
             revision, _, _ = schema.split_revision(row)
             newest = max(newest, revision)
     return newest
@@ -90,65 +92,66 @@ class _Loading:
         self._batch = store.engine.batch()
         self._batch_bytes = 0
         self._leases: set[int] = set()
-        self._format = rows.FORMAT_INITIAL
-        self._revision = 1
+        self._format = store_schema.FORMAT_INITIAL
+        self._newest_revision = REVISION_EMPTY
         # For the quota: the size of all keys at the compact revision, and the bytes written since.
         self._base_bytes = 0
-        self._written = 0
+        self._written_bytes = 0
 
     def run(self, bump: int) -> Loaded:
         self._load_auth()
         self._load_alarms()
-        meta = dict(self._rows(schema.META))
-        compact = _compact_revision(meta)
+        meta = dict(self._bucket_rows(schema.META))
+        compact_revision = _compact_revision(meta)
         self._load_leases()
         self._load_tasks()
         self._load_feature_level(meta)
         if schema.WORKERS_NEED_WRITE in meta:
-            self._put(rows.AUTH + WORKERS_NEED_WRITE_ROW, b"")
+            self._put(store_schema.AUTH + WORKERS_NEED_WRITE_ROW, b"")
         quotas = _parsed(ListQuotasResponse, schema.QUOTAS, meta.get(schema.QUOTAS, b""))
         for row, value in quota_rows(quotas):
             self._put(row, value)
 
-        self._load_history(meta, compact)
-        self._load_keys(compact)
-        self._load_messages(meta, compact)
+        self._load_history(meta, compact_revision)
+        self._load_keys(compact_revision)
+        self._load_messages(meta, compact_revision)
         ttls_bytes = self._load_ttls()
-        self._write()
-        keys, keys_bytes = self._bind_leases()
+        self._write_batch()  # the next step reads the keys back from the store
+        key_count, keys_bytes = self._bind_leases()
 
-        revision = max(self._revision, compact)
+        revision = max(self._newest_revision, compact_revision)
         if bump:
             revision += bump
-            compact = revision
-        if revision > rows.RESTORED_REVISION_MAX:
+            compact_revision = revision
+        if revision > store_schema.RESTORED_REVISION_MAX:
             raise BboltError(f"revision {revision} is too large")
 
-        self._put_live(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
+        self._put_quota_sizes(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
         # This row tells readers of the history that the authors and times of the loaded revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
-        self._batch.put(rows.record_row(revision), record.SerializeToString(deterministic=True))
-        # With an older store format, this row is written later, when the feature level is raised.
-        if self._format >= rows.FORMAT_TRANSACTIONS:
-            self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
-        self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
-        return Loaded(revision, compact, keys, len(self._leases), lacks_policy=schema.HISTORY not in meta)
+        self._batch.put(store_schema.record_row(revision), record.SerializeToString(deterministic=True))
+        # The file has no history of TTLs, so note up to which revision it is missing. With an older store format, this
+        # row is written later, when the feature level is raised.
+        if self._format >= store_schema.FORMAT_TRANSACTIONS:
+            self._batch.put(store_schema.TTLS_UNRECORDED, store_schema.pack_u64(revision))
+        self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact_revision))
+        return Loaded(revision, compact_revision, key_count, len(self._leases), lacks_policy=schema.HISTORY not in meta)
 
-    def _rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _bucket_rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
         for page in self._reader.rows(bucket):
             yield from page
             self._on_progress(sum([len(key) + len(value) for key, value in page]))
 
     def _load_auth(self) -> None:
-        users = {_name(row): _parsed(User, row, value) for row, value in self._rows(schema.AUTH_USERS)}
-        roles = {_name(row): _parsed(Role, row, value) for row, value in self._rows(schema.AUTH_ROLES)}
+        users = {_name(row): _parsed(User, row, value) for row, value in self._bucket_rows(schema.AUTH_USERS)}
+        roles = {_name(row): _parsed(Role, row, value) for row, value in self._bucket_rows(schema.AUTH_ROLES)}
         names = [(name, user.name) for name, user in users.items()]
         names += [(name, role.name) for name, role in roles.items()]
         for row_name, own_name in names:
             if own_name != row_name.encode():
                 raise BboltError(f"the user or role in row {row_name!r} has the name {own_name[:64]!r}")
 
-        state = dict(self._rows(schema.AUTH))
+        state = dict(self._bucket_rows(schema.AUTH))
         enabled = state.get(schema.AUTH_ENABLED, b"\0")
         revision = schema.split_u64(schema.AUTH_REVISION, state.get(schema.AUTH_REVISION, schema.pack_u64(1)))
         if enabled not in (b"\0", b"\1") or not 0 < revision <= schema.NUMBER_MAX:
@@ -158,50 +161,50 @@ class _Loading:
             raise BboltError("authentication is on, but there is no user `root` with the role `root`")
 
         for name, user in users.items():
-            self._put(rows.AUTH + user_row(name), user.SerializeToString(deterministic=True))
+            self._put(store_schema.AUTH + user_row(name), user.SerializeToString(deterministic=True))
         for name, role in roles.items():
-            self._put(rows.AUTH + role_row(name), role.SerializeToString(deterministic=True))
-        self._put(rows.AUTH + STATE_ROW, table.state_row())
+            self._put(store_schema.AUTH + role_row(name), role.SerializeToString(deterministic=True))
+        self._put(store_schema.AUTH + STATE_ROW, table.state_row())
 
     def _load_alarms(self) -> None:
         """Load the alarms, which survive a restore as they do in etcd."""
-        for row, _ in self._rows(schema.ALARM):
-            alarm = _parsed(AlarmMember, row, row)
+        for row, _ in self._bucket_rows(schema.ALARM):
+            alarm = _parsed(AlarmMember, row, row)  # etcd stores an alarm in the row's key
             if alarm.alarm not in (AlarmType.NOSPACE, AlarmType.CORRUPT):
                 raise BboltError(f"there is an alarm of the unknown type {alarm.alarm}")
             self._put(alarm_row(alarm), b"")
 
-    def _put_live(self, keys_bytes: int, revision: int, *, is_compacted: bool) -> None:
+    def _put_quota_sizes(self, keys_bytes: int, revision: int, *, is_compacted: bool) -> None:
         """Store the size of the live data, which counts towards the quota (mvcc/live.py).
 
         The size at the compact revision is stored too, because the snapshot file has the keys as of that revision.
         """
-        keys = keys_bytes + len(self._leases) * LEASE_BYTES
+        live_bytes = keys_bytes + len(self._leases) * LEASE_BYTES
         if is_compacted:
-            live = LiveBytes(keys=keys, base_keys=keys)
+            live = LiveBytes(keys=live_bytes, base_keys=live_bytes)
         else:
-            base = self._base_bytes + len(self._leases) * LEASE_BYTES
-            live = LiveBytes(keys=keys, written=self._written, base_keys=base)
-        live.put(self._batch, LiveBytes(), revision)
+            base_bytes = self._base_bytes + len(self._leases) * LEASE_BYTES
+            live = LiveBytes(keys=live_bytes, written=self._written_bytes, base_keys=base_bytes)
+        live.put(self._batch, before=LiveBytes(), revision=revision)
 
     def _load_leases(self) -> None:
-        for row, value in self._rows(schema.LEASE):
+        for row, value in self._bucket_rows(schema.LEASE):
             lease = _parsed(Lease, row, value)
             if row != schema.lease_row(lease.ID) or not lease.ID:
                 raise BboltError(f"the lease in row {row.hex()} has the id {lease.ID:x}")
             if not 0 < lease.TTL <= TTL_MAX or not 0 <= lease.RemainingTTL <= lease.TTL:
                 raise BboltError(f"lease {lease.ID:x} has a TTL of {lease.TTL} s, with {lease.RemainingTTL} s left")
             self._leases.add(lease.ID)
-            self._put(rows.lease_row(lease.ID), LeaseRow(lease.TTL, lease.RemainingTTL).encode())
+            self._put(store_schema.lease_row(lease.ID), LeaseRow(lease.TTL, lease.RemainingTTL).encode())
 
     def _load_tasks(self) -> None:
         has_tasks = False
-        for row, value in self._rows(schema.TASKS):
+        for row, value in self._bucket_rows(schema.TASKS):
             has_tasks = True
-            self._put(rows.TASK + row, value)
+            self._put(store_schema.TASK + row, value)
         if has_tasks:
-            self._raise_format(rows.FORMAT_TASKS)
-            self._write()
+            self._raise_format(store_schema.FORMAT_TASKS)
+            self._write_batch()
             tasks = TaskRows(self._store)
             try:
                 # Building a Ledger validates the task rows. A member could not start with invalid rows.
@@ -209,16 +212,16 @@ class _Loading:
                 totals = count_totals(tasks)
             except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
-            self._put(rows.TASK + TOTALS, totals.SerializeToString())
+            self._put(store_schema.TASK + TOTALS, totals.SerializeToString())
 
     def _load_ttls(self) -> int:
         """Load the TTLs of keys, and return their size for the quota."""
         size = 0
-        for key, ttl_rows in ttls.store_rows(value for _, value in self._rows(schema.TTLS)):
+        for key, ttl_rows in ttls.store_rows(value for _, value in self._bucket_rows(schema.TTLS)):
             size += ttl_bytes(key)
             for row, value in ttl_rows:
                 self._put(row, value)
-        if size and self._format < rows.FORMAT_WRITES:
+        if size and self._format < store_schema.FORMAT_WRITES:
             raise BboltError("it has TTLs, but not the feature level that they need")
         self._base_bytes += size
         return size
@@ -226,60 +229,63 @@ class _Loading:
     def _load_feature_level(self, meta: dict[bytes, bytes]) -> None:
         if schema.FEATURE_LEVEL in meta:
             level = schema.split_u64(schema.FEATURE_LEVEL, meta[schema.FEATURE_LEVEL])
-            if level > rows.LEVEL_NEWEST:
+            if level > store_schema.LEVEL_NEWEST:
                 raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
-            self._raise_format(rows.LEVEL_FORMATS[level])
-            self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
+            self._raise_format(store_schema.LEVEL_FORMATS[level])
+            self._put(store_schema.FEATURE_LEVEL, store_schema.pack_u64(level))
             self._store.feature_level = level
 
-    def _load_history(self, meta: dict[bytes, bytes], compact: int) -> None:
+    def _load_history(self, meta: dict[bytes, bytes], compact_revision: int) -> None:
         """Load the retention policy and the record of what was pruned. Subscriptions use it to detect gaps."""
         if schema.HISTORY not in meta:
             return
         state = _parsed(HistoryState, schema.HISTORY, meta[schema.HISTORY])
         for horizon in (state.horizon, state.pruned):
-            is_in_range = all(0 <= revision <= compact for revision in (state.first_revision, *horizon.revisions))
+            is_in_range = all(
+                0 <= revision <= compact_revision for revision in (state.first_revision, *horizon.revisions)
+            )
             if not is_in_range or len(horizon.keys) != len(horizon.revisions):
                 raise BboltError("the record of pruned history is invalid")
 
         if state.budget.prefixes or state.HasField("horizon"):
-            self._raise_format(rows.FORMAT_PREFIX_RETENTION)
-        elif state.first_revision or state.budget.ByteSize():
-            self._raise_format(rows.FORMAT_RETENTION)
-        self._put(rows.HISTORY, state.SerializeToString(deterministic=True))
+            self._raise_format(store_schema.FORMAT_PREFIX_RETENTION)
+        elif state.first_revision or state.budget.ByteSize():  # history was pruned, or a retention limit is set
+            self._raise_format(store_schema.FORMAT_RETENTION)
+        self._put(store_schema.HISTORY, state.SerializeToString(deterministic=True))
 
     def _raise_format(self, needed: int) -> None:
         if needed > self._format:
             self._format = needed
-            self._put(rows.META_FORMAT, rows.pack_u64(needed))
+            self._put(store_schema.META_FORMAT, store_schema.pack_u64(needed))
 
-    def _load_messages(self, meta: dict[bytes, bytes], compact: int) -> None:
+    def _load_messages(self, meta: dict[bytes, bytes], compact_revision: int) -> None:
         """Load the messages that are older than the compact revision into the history."""
-        if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact):
+        if meta.get(schema.MESSAGES_COMPACTION) != schema.pack_u64(compact_revision):
             # etcd has compacted this database since kvstore saved the messages, and may have dropped later deletions of
             # their keys. Loading the messages could then bring deleted keys back.
             return
-        for row, value in self._rows(schema.MESSAGES):
+        for row, value in self._bucket_rows(schema.MESSAGES):
             revision, sub, is_tombstone = schema.split_revision(row)
-            if revision > compact:
+            if revision > compact_revision:
                 raise BboltError(f"the message of revision {revision}.{sub} is after the compact revision")
             self._load_event(row, value, revision, sub, is_tombstone, is_latest=False)
 
-    def _load_keys(self, compact: int) -> None:
-        last = (0, 0)
-        for row, value in self._rows(schema.KEY):
+    def _load_keys(self, compact_revision: int) -> None:
+        """Load all changes of keys, and note their newest revision and their sizes for the quota."""
+        previous_position = (0, 0)
+        for row, value in self._bucket_rows(schema.KEY):
             revision, sub, is_tombstone = schema.split_revision(row)
-            if (revision, sub) <= last:
+            if (revision, sub) <= previous_position:
                 raise BboltError(f"there are two rows for revision {revision}.{sub}")
-            last = (revision, sub)
-            self._revision = revision
+            previous_position = (revision, sub)
+            self._newest_revision = revision
 
-            if revision > compact:
-                self._written += 2 * len(row) + len(value) + _ROW_BYTES
+            if revision > compact_revision:
+                self._written_bytes += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
                 self._base_bytes += len(value) + KEY_BYTES
             # Skip the empty placeholder row that etcdutl's --bump-revision leaves at the compact revision.
-            if value or revision > compact:
+            if value or revision > compact_revision:
                 self._load_event(row, value, revision, sub, is_tombstone, is_latest=True)
 
     def _load_event(
@@ -290,48 +296,48 @@ class _Loading:
         if not kv.key:
             raise BboltError(f"revision {revision}.{sub} has no key")
 
-        event_row = rows.event_row(revision, sub)
+        event_row = store_schema.event_row(revision, sub)
         if is_tombstone:
             self._put(event_row, delete_event(kv.key, varint(revision)))
-            self._put(rows.version_key(kv.key, revision, sub), rows.TOMBSTONE)
+            self._put(store_schema.version_key(kv.key, revision, sub), store_schema.TOMBSTONE)
             if is_latest:
-                self._batch.delete(rows.LATEST + kv.key)
+                self._batch.delete(store_schema.LATEST + kv.key)
             return
 
         encoded = _encoded_put(kv, revision, sub)
-        tail = ERASED_TAIL if kv.erased and not kv.value else b""
-        self._put(event_row, put_event(encoded + tail))
-        self._put(rows.version_key(kv.key, revision, sub), b"")
+        erased_flag = ERASED_TAIL if kv.erased and not kv.value else b""
+        self._put(event_row, put_event(encoded + erased_flag))
+        self._put(store_schema.version_key(kv.key, revision, sub), store_schema.PUT)
         if not is_latest:
             return
 
-        if len(encoded) < rows.LARGE_BYTES:
-            self._put(rows.LATEST + kv.key, encoded)
+        if len(encoded) < store_schema.LARGE_BYTES:
+            self._put(store_schema.LATEST + kv.key, encoded)
         else:
-            self._put(rows.LATEST + kv.key, event_row)
-            self._raise_format(rows.FORMAT_LARGE_VALUES)
+            self._put(store_schema.LATEST + kv.key, event_row)  # a large value is stored only in its event
+            self._raise_format(store_schema.FORMAT_LARGE_VALUES)
 
     def _bind_leases(self) -> tuple[int, int]:
         """Write the index from each lease to its keys. Returns the number of live keys and their size."""
         count = 0
         size = 0
-        scan = self._store.scan(*rows.latest_rows(b"", None))
+        scan = self._store.scan(*store_schema.latest_rows(b"", None))
         while chunk := scan.rows(_CHUNK):
             count += len(chunk)
             for row, kv in chunk:
                 size += len(kv) + KEY_BYTES
                 lease = lease_of(kv)
                 if lease in self._leases:
-                    self._put(rows.leased_row(lease, row[1:]), b"")
+                    self._put(store_schema.leased_row(lease, row.removeprefix(store_schema.LATEST)), b"")
         return count, size
 
     def _put(self, row: bytes, value: bytes) -> None:
         self._batch.put(row, value)
         self._batch_bytes += len(row) + len(value)  # counted here, since querying a large batch's size is slow
         if self._batch_bytes >= _BATCH_BYTES:
-            self._write()
+            self._write_batch()
 
-    def _write(self) -> None:
+    def _write_batch(self) -> None:
         # This write blocks while RocksDB flushes, which bounds memory use. No event loop runs here, so blocking is
         # safe.
         self._store.write(self._batch)
@@ -340,7 +346,7 @@ class _Loading:
 
 
 def _encoded_put(kv: KeyValue, revision: int, sub: int) -> bytes:
-    is_in_range = 0 < kv.create_revision <= revision and 0 < kv.version <= rows.RESTORED_REVISION_MAX
+    is_in_range = 0 < kv.create_revision <= revision and 0 < kv.version <= store_schema.RESTORED_REVISION_MAX
     if kv.mod_revision != revision or not is_in_range:
         raise BboltError(
             f"the key in the row of revision {revision}.{sub} has mod revision {kv.mod_revision}, "

@@ -5,6 +5,10 @@ subscription has yet to process. etcd's bucket `key` must not hold them, so they
 
 If one change of a key is kept, all later changes are kept too. Keeping a put without its later deletion would bring the
 deleted key back.
+
+A key's *depth* is the number of revisions, counted back from the compact revision, whose changes are kept; 0 keeps
+none. Depths are held in a `Horizon`, which maps ranges of keys to numbers. `Horizon.raised` takes the larger number for
+each key, so merging two of them satisfies the needs of both.
 """
 
 from collections import deque
@@ -41,32 +45,32 @@ class Messages:
     def __init__(self, view: ReadView, budget: Budget) -> None:
         self._view = view
         self._budget = budget
-        self._end = view.compact_revision + 1
-        self._depth = Horizon()  # maps each key to the number of revisions before `_end` to keep
+        self._end_revision = view.compact_revision + 1
+        self._depths = Horizon()  # set by `find`
         self._revisions = RevisionSet()
 
     async def find(self) -> None:
         """Find the revisions that have messages. Call this before the other methods."""
         if not self._view.compact_revision:
             return
-        self._depth = await self._find_depths()
+        self._depths = await self._find_depths()
 
-        lows = self._depth.keys
-        highs = (*lows[1:], None)
-        for low, high, depth in zip(lows, highs, self._depth.revisions, strict=True):
+        lows = self._depths.keys
+        highs = (*lows[1:], None)  # each range of keys ends where the next one begins
+        for low, high, depth in zip(lows, highs, self._depths.revisions, strict=True):
             if not depth:
                 continue
             async for row, _ in self._rows(*schema.version_rows(low, high)):
                 _, revision, _ = schema.split_version(row)
-                if self._end - depth <= revision < self._end:
+                if self._end_revision - depth <= revision < self._end_revision:
                     self._revisions.add(revision)
 
     async def _find_depths(self) -> Horizon:
-        """Return for each key how many revisions before `_end` a topic or a subscription needs."""
-        depths = deque([self._depth_of(TOPIC_KEYS, schema.after(TOPIC_KEYS), 0)])
+        """Return for each key how many revisions before `_end_revision` a topic or a subscription needs."""
+        depths = deque([self._depth_of(TOPIC_KEYS, schema.after(TOPIC_KEYS), first_revision=0)])
         for needs in (self._unread_ranges(), self._unfinished_messages()):
             async for low, high, first_revision in needs:
-                if first_revision < self._end and not _is_in_topics(low, high):
+                if first_revision < self._end_revision and not _is_in_topics(low, high):
                     depths.append(self._depth_of(low, high, first_revision))
 
         while len(depths) > 1:  # merge in pairs, because merging one by one into the result takes quadratic time
@@ -79,14 +83,15 @@ class Messages:
         # `find` scans the key index. If an earlier release deleted old index rows, the scan was incomplete, so return
         # the whole range of revisions.
         is_indexed = self._view.indexed_revision <= self._view.first_revision
-        return self._revisions.intervals() if is_indexed else [(0, self._end)]
+        return self._revisions.intervals() if is_indexed else [(0, self._end_revision)]
 
     def holds(self, key: bytes, revision: int) -> bool:
         """Whether the change of `key` at `revision` is kept as a message."""
-        return revision >= max(self._end - self._depth.at(key), self._view.pruned.at(key))
+        return revision >= max(self._end_revision - self._depths.at(key), self._view.pruned.at(key))
 
     def _depth_of(self, low: bytes, high: bytes | None, first_revision: int) -> Horizon:
-        depth = self._end - first_revision
+        """Return the depths that keep the changes of the keys [low, high) from `first_revision` on, and no others."""
+        depth = self._end_revision - first_revision
         if high is None:
             return Horizon.of([(low, depth)])
         if high <= low:
@@ -95,22 +100,22 @@ class Messages:
 
     async def _unread_ranges(self) -> AsyncGenerator[Needed, None]:
         """Yield what each subscription has yet to read."""
-        registered = set()
+        names_with_range = set()
         async for _, value in self._task_rows(_QUEUES):
             queue = LedgerQueue.FromString(value)
-            if queue.HasField("source"):
-                registered.add(queue.source.name.encode())
+            if queue.HasField("source"):  # the queue belongs to a subscription
+                names_with_range.add(queue.source.name.encode())
                 low, high = range_bounds(queue.source.key, queue.source.range_end)
                 yield low, high, self._first_unread(queue.source)
 
         # Older clients do not store the key range of an ordered subscription, so assume that it reads all keys.
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
-            if hides(self._view.ended, value):
+            if hides(self._view.ended, value):  # the key was deleted with its lease, though its row is still there
                 continue
             kv = KeyValue.FromString(value)
             name = kv.key.removeprefix(SUBSCRIPTION_KEYS)
             offset = decode_offset(kv.value)
-            if offset and name not in registered:
+            if offset and name not in names_with_range:
                 revision, _ = offset
                 yield b"", None, revision
 
@@ -119,10 +124,10 @@ class Messages:
         for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
                 offset = message_offset(row.decode(errors="replace"))
-                if not offset:
+                if not offset:  # an ordinary task, and not a message
                     continue
                 revision, sub = offset
-                if revision >= self._end:
+                if revision >= self._end_revision:
                     continue
 
                 event = self._view.get(schema.event_row(revision, sub))
@@ -133,6 +138,7 @@ class Messages:
     def _first_unread(self, source: Subscription) -> int:
         """Return the oldest revision that the subscription has not read completely."""
         offsets = [offset_of(self._view, source)]
+        # Messages that were put off lie before the subscription's offset.
         offsets += [key.place for key in source.deferred]
         revisions = []
         for offset in offsets:

@@ -9,6 +9,9 @@ file is made first, in the data directory. The file has no name, so it disappear
 
 Memory holds only one page per level of the bbolt tree, the piece being written, and one bit per compacted revision
 (revisions.py). Files are made one at a time. A request is refused if too many files are being made or sent.
+
+bbolt is etcd's database format. `schema` names its buckets (tables) and rows, and `store_schema` names the rows of the
+store.
 """
 
 import asyncio
@@ -33,7 +36,7 @@ from kvstore.backup.etcd.revisions import Survivors
 from kvstore.common.histogram import SNAPSHOT_FILES
 from kvstore.common.room import DISK_RESERVE_BYTES, require_disk
 from kvstore.errors import TOO_MANY_REQUESTS
-from kvstore.mvcc import schema as rows
+from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.encoding import event_key, event_kv, field, is_delete
 from kvstore.mvcc.leases import read_leases
 from kvstore.mvcc.slices import in_thread
@@ -48,9 +51,10 @@ log = structlog.get_logger(__name__)
 BLOB_BYTES: Final = 32 << 10  # the bytes in each message to the client, as in etcd
 FILES_MAX: Final = 4  # maximum number of snapshot files being built or sent at once
 FILE_PREFIX: Final = "snapshot-file-"  # name prefix, for file systems without unnamed temporary files
-ROOM_BYTES: Final = DISK_RESERVE_BYTES
+ROOM_BYTES: Final = DISK_RESERVE_BYTES  # disk space that must stay free
 _PIECE_BYTES: Final = 1 << 20  # bytes that are read or written at once
 _CHUNK: Final = 256  # rows that are read from the store at once
+_KEY_TAG: Final = b"\x0a"  # KeyValue.key, the only field that etcd stores for a deletion
 
 
 @final
@@ -101,15 +105,16 @@ class Pinned:
         self.feature_level = store.feature_level
         self.has_topic_limits = bool(store.history.topics or store.horizon.topics)
         self.history = store.history.SerializeToString(deterministic=True)
-        self._survivors = Survivors(self.view)
+        self._survivors = Survivors(self.view)  # the events up to the compact revision that etcd would still have
+        # The compacted events that topics and subscriptions still need.
         self._messages = Messages(self.view, self.budget)
-        self.has_messages = False
+        self.has_messages = False  # set by `select_events`
         self.members = cluster.members()
         self.removed = cluster.removed()
         self.alarms = read_alarms(store)
-        self.has_tasks = bool(store.scan(rows.TASK, rows.after(rows.TASK)).keys(1))
+        self.has_tasks = bool(store.scan(store_schema.TASK, store_schema.after(store_schema.TASK)).keys(1))
         self.has_ttls = ttls.has_ttls(self.view)
-        version = read_versions(store.get).cluster or (0, 0)
+        version = read_versions(store.get).cluster or (0, 0)  # (major, minor), or the lowest if none is decided yet
         # etcd 3.7 uses the same file format as 3.6. Mark the file as 3.6, because etcd 3.6 would reject "3.7".
         self.storage_version = long(schema.FIRST_WITH_VERSION) if version >= schema.FIRST_WITH_VERSION else ""
 
@@ -120,6 +125,7 @@ class Pinned:
         """Find the compacted events that belong in the file. Call it before the other methods."""
         await self._survivors.find(self.budget)
         await self._messages.find()
+        # Read as far as the first message, only to learn whether the file needs their bucket.
         async with aclosing(self.message_rows()) as chunks:
             async for chunk in chunks:
                 if chunk:
@@ -152,7 +158,7 @@ class Pinned:
             meta[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
         if state.compact_revision:
             # Mark the compaction as finished too, because the file already omits the rows that it would remove.
-            compacted = schema.revision_row(state.compact_revision, 0)
+            compacted = schema.revision_row(state.compact_revision, sub=0)
             meta[schema.SCHEDULED_COMPACTION] = compacted
             meta[schema.FINISHED_COMPACTION] = compacted
         return meta
@@ -183,7 +189,7 @@ class Pinned:
             schema.AUTH_USERS: _by_name(auth.users),
             schema.AUTH_ROLES: _by_name(auth.roles),
             schema.ALARM: {alarm.SerializeToString(): b"" for alarm in self.alarms},
-            schema.CLUSTER: {},
+            schema.CLUSTER: {},  # empty, so that an etcd that starts from the file decides its version by itself
         }
 
     async def lease_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
@@ -193,14 +199,14 @@ class Pinned:
             yield [(schema.lease_row(message.ID), message.SerializeToString()) for message in messages]
 
     async def task_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-        scan = self.view.scan(rows.TASK, rows.after(rows.TASK))
+        scan = self.view.scan(store_schema.TASK, store_schema.after(store_schema.TASK))
         while chunk := scan.rows(_CHUNK):
-            yield [(row[len(rows.TASK) :], value) for row, value in chunk]
+            yield [(row[len(store_schema.TASK) :], value) for row, value in chunk]
 
     def key_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         """Yield all changes that survive the last compaction, in the order of revisions."""
-        newer = (self.view.compact_revision + 1, self.view.current_revision + 1)
-        return self._event_rows(chain(self._survivors.revisions.intervals(), [newer]), self._survivors.holds)
+        uncompacted = (self.view.compact_revision + 1, self.view.current_revision + 1)
+        return self._event_rows(chain(self._survivors.revisions.intervals(), [uncompacted]), self._survivors.holds)
 
     def message_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         """Yield the compacted messages, which `key_rows` omits, in the order of revisions."""
@@ -219,16 +225,16 @@ class Pinned:
         """
         compact = self.view.compact_revision
         for low, high in intervals:
-            scan = self.view.scan(rows.event_from(low), rows.event_from(high))
+            scan = self.view.scan(store_schema.event_from(low), store_schema.event_from(high))
             while events := scan.rows(_CHUNK):
                 chunk: list[tuple[bytes, bytes]] = []
                 for row, event in events:
-                    revision, sub = rows.split_event(row)
+                    revision, sub = store_schema.split_event(row)
                     is_deletion = is_delete(event)
                     if revision <= compact and not holds(event_key(event), revision, sub, is_deletion):
                         continue
                     if is_deletion:
-                        chunk.append((schema.tombstone_row(revision, sub), field(b"\x0a", event_key(event))))
+                        chunk.append((schema.tombstone_row(revision, sub), field(_KEY_TAG, event_key(event))))
                     else:
                         chunk.append((schema.revision_row(revision, sub), event_kv(event)))
                 yield chunk
@@ -280,7 +286,7 @@ class SnapshotFiles:
     async def _write(self, pinned: Pinned, spooled: SpooledFile) -> None:
         await pinned.select_events()
         writer = BboltWriter()
-        at = HEAD_BYTES
+        offset = HEAD_BYTES  # leaves room for the first pages, which are written last
         for bucket, contents in pinned.small_buckets().items():
             writer.begin(bucket)
             for key, value in sorted(contents.items()):
@@ -301,19 +307,19 @@ class SnapshotFiles:
                     for key, value in chunk:
                         writer.add(key, value)
                     if writer.ready_bytes >= _PIECE_BYTES:
-                        at = await _append(writer, spooled, at)
+                        offset = await _append(writer, spooled, offset)
                     await pinned.budget.pause_if_spent()
 
         head = writer.finish()
-        await _append(writer, spooled, at)
-        await in_thread(lambda: spooled.write(head, 0))
+        await _append(writer, spooled, offset)
+        await in_thread(lambda: spooled.write(head, at=0))
 
 
-async def _append(writer: BboltWriter, spooled: SpooledFile, at: int) -> int:
-    """Append the writer's finished pages at the offset `at`, and return the file's new size."""
+async def _append(writer: BboltWriter, spooled: SpooledFile, offset: int) -> int:
+    """Append the writer's finished pages at `offset`, and return the file's new size."""
     data = writer.take()
-    await in_thread(lambda: spooled.write(data, at))
-    return at + len(data)
+    await in_thread(lambda: spooled.write(data, offset))
+    return offset + len(data)
 
 
 async def blobs(spooled: SpooledFile) -> AsyncGenerator[tuple[bytes, int], None]:

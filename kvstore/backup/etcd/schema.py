@@ -7,8 +7,8 @@
                      confState                     -> JSON
                      storageVersion                -> "3.6.0"; an older database has none
                      kvstoreFeatureLevel           -> u64; only beside rows that depend on it
-                     kvstoreHistory            -> HistoryState: the retention policy, and what it has pruned
-                     kvstoreMessagesCompactRev -> u64; the compact revision for which kvstoreMessages was written
+                     kvstoreHistory                -> HistoryState: the retention policy, and what it has pruned
+                     kvstoreMessagesCompactRev     -> u64; the compact revision for which kvstoreMessages was written
     members          id in hexadecimal             -> JSON       members_removed    id in hexadecimal -> "removed"
     alarm            AlarmMember                   -> ""
     kvstoreTasks     our own rows of tasks, as they are in the store
@@ -26,6 +26,7 @@ from typing import Final
 
 from kvstore.backup.etcd.bbolt.reader import BboltError
 
+# The names of buckets.
 ALARM: Final = b"alarm"
 AUTH: Final = b"auth"
 AUTH_ROLES: Final = b"authRoles"
@@ -40,6 +41,7 @@ TASKS: Final = b"kvstoreTasks"  # present only if tasks have been used; etcd and
 MESSAGES: Final = b"kvstoreMessages"  # present only if there are compacted messages
 TTLS: Final = b"kvstoreTtls"  # present only if keys have TTLs
 
+# The rows of the bucket `meta`.
 CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"
 CONF_STATE: Final = b"confState"
@@ -51,10 +53,13 @@ QUOTAS: Final = b"kvstoreQuotas"
 MESSAGES_COMPACTION: Final = b"kvstoreMessagesCompactRev"
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
-FIRST_WITH_VERSION: Final = (3, 6)
+FIRST_WITH_VERSION: Final = (3, 6)  # the first release of etcd that writes STORAGE_VERSION
+
+# The rows of the bucket `auth`.
 AUTH_ENABLED: Final = b"authEnabled"
 AUTH_REVISION: Final = b"authRevision"
-REMOVED: Final = b"removed"
+
+REMOVED: Final = b"removed"  # the value of every row of MEMBERS_REMOVED
 
 _REVISION: Final = Struct(">Q1sQ")
 _U64: Final = Struct(">Q")
@@ -108,6 +113,7 @@ def member_row(id_: int) -> bytes:
 
 
 def member(id_: int, name: str, peer_urls: tuple[str, ...], client_urls: tuple[str, ...], is_learner: bool) -> bytes:
+    """Encode a member as etcd's JSON, which omits empty fields."""
     fields = {"id": id_, "peerURLs": peer_urls, "isLearner": is_learner, "name": name, "clientURLs": client_urls}
     return _json({field: value for field, value in fields.items() if value})
 

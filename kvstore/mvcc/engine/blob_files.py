@@ -15,8 +15,8 @@ from typing import Final
 
 import google_crc32c
 
-_HEAD_BYTES: Final = 30
-_RECORD: Final = Struct("<QQQII")
+_FILE_HEADER_BYTES: Final = 30
+_RECORD_HEADER: Final = Struct("<QQQII")
 _CHECKED_BYTES: Final = 24  # the part of a record's header that its first CRC covers
 _MAGIC: Final = b"\x37\x8f\x24\x00"
 
@@ -28,11 +28,11 @@ def _masked(crc: int) -> int:
 
 def corrupt_blob(folder: Path, row: bytes) -> str:
     """Return the file and offset of the corrupt value of `row`, or of the next row; "" if the values are intact."""
-    nearest_key = b""
+    nearest_key = b""  # the lowest key at or after `row` so far; it counts only once there are suspects
     suspects: list[tuple[Path, int]] = []  # after a compaction, several files may hold the same value
     for path in sorted(folder.glob("*.blob")):
         for offset, key in _record_keys(path):
-            if key is None:
+            if key is None:  # the record's header is corrupt
                 return f"{path} offset {offset}"
             if key < row:
                 continue
@@ -51,26 +51,27 @@ def corrupt_blob(folder: Path, row: bytes) -> str:
 def _record_keys(path: Path) -> Iterator[tuple[int, bytes | None]]:
     """Yield the offset and key of each record. A record with a corrupt header has the key None, and is the last."""
     size = path.stat().st_size
-    offset = _HEAD_BYTES
+    offset = _FILE_HEADER_BYTES
     with path.open("rb") as file:
-        while offset + _RECORD.size <= size:
+        while offset + _RECORD_HEADER.size <= size:
             file.seek(offset)
-            head = file.read(_RECORD.size)
-            is_footer = head.startswith(_MAGIC) and offset + _RECORD.size == size
+            head = file.read(_RECORD_HEADER.size)
+            # The footer is as long as a record's header.
+            is_footer = head.startswith(_MAGIC) and offset + _RECORD_HEADER.size == size
             if is_footer:
                 return
 
-            key_bytes, value_bytes, _, head_crc, _ = _RECORD.unpack(head)
+            key_bytes, value_bytes, _, head_crc, _ = _RECORD_HEADER.unpack(head)
             if _masked(google_crc32c.value(head[:_CHECKED_BYTES])) != head_crc:
                 yield offset, None
                 return
             yield offset, file.read(key_bytes)
-            offset += _RECORD.size + key_bytes + value_bytes
+            offset += _RECORD_HEADER.size + key_bytes + value_bytes
 
 
 def _is_intact(path: Path, offset: int) -> bool:
     with path.open("rb") as file:
         file.seek(offset)
-        key_bytes, value_bytes, _, _, crc = _RECORD.unpack(file.read(_RECORD.size))
+        key_bytes, value_bytes, _, _, crc = _RECORD_HEADER.unpack(file.read(_RECORD_HEADER.size))
         content = file.read(key_bytes + value_bytes)
     return bool(_masked(google_crc32c.value(content)) == crc)

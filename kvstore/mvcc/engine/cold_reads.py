@@ -5,6 +5,9 @@ takes a hundred. If the loop has been waiting too long for the disk, callers fir
 that their own reads hit the caches. The threads return nothing, so they affect only timing, never a result.
 
 A read can also be slow because the CPU is busy. The kernel's per-thread count of disk reads tells the cases apart.
+
+The rows of `latest` hold the current KeyValue of each key. For a large value, the row holds the row key of an event
+instead, and such a row key begins with the byte LARGE.
 """
 
 import asyncio
@@ -32,9 +35,9 @@ _WAITED_SECONDS_MIN: Final = 0.02
 _FAST_DISK_SECONDS: Final = 0.001
 _FAST_DISK_WEIGHT: Final = 0.1
 _BLOCKS_MIN: Final = 128  # prefetching stays on while it reads this many 512-byte blocks (ten rows) per second
-# Disk blocks per row that are subtracted before the comparison with _BLOCKS_MIN. This is one page per four rows.
-_BLOCKS_A_ROW: Final = 2
-_ACTIVE_SECONDS: Final = 2.0
+# Disk reads up to this rate, which is one page per four rows, do not count towards _BLOCKS_MIN.
+_TOLERATED_BLOCKS_PER_ROW: Final = 2
+_ACTIVE_SECONDS: Final = 2.0  # how long prefetching stays on after a threshold was reached
 _THREADS: Final = 8
 _JOB_ROWS_MAX: Final = 32
 _THIS_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # only Linux counts by thread
@@ -46,7 +49,7 @@ def _usage() -> tuple[int, int]:
     return usage.ru_inblock, usage.ru_majflt
 
 
-def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
+def _blocks_read_between(before: tuple[int, int], after: tuple[int, int]) -> int:
     """Return the disk blocks read between two `_usage` results. Return 0 after a page fault, which may load code."""
     blocks_before, faults_before = before
     blocks_after, faults_after = after
@@ -74,11 +77,11 @@ class ColdReads:
         self._for_readers = ThreadPoolExecutor(_THREADS, "cold-read")
         self._waiting = 0  # how many rows are queued for the readers' threads
         self._usage = _usage()  # the event loop thread's usage after its last slow read
-        # Totals for the one-second window that ends at `_count_until`: how long the event loop waited for the disk, and
+        # Totals for the one-second window that ends at `_window_end`: how long the event loop waited for the disk, and
         # how many disk blocks the threads read.
-        self._waited = 0.0
+        self._waited_seconds = 0.0
         self._blocks = 0
-        self._count_until = 0.0
+        self._window_end = 0.0
         self._active_until = 0.0
         self._is_closed = False
 
@@ -90,27 +93,28 @@ class ColdReads:
         """Record a read that blocked the event loop for over SLOW_READ_SECONDS. Only disk reads count."""
         before = self._usage
         self._usage = _usage()
-        if _fetched(before, self._usage):
+        if _blocks_read_between(before, self._usage):
             weight = _FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1
-            self._count(seconds * weight, 0)
+            self._add_to_window(waited=seconds * weight, blocks=0)
 
-    def _count(self, waited: float, blocks: int) -> None:
+    def _add_to_window(self, waited: float, blocks: int) -> None:
         """Add to this second's totals, and enable the threads if a total reaches its threshold. Races are harmless."""
         now = monotonic()
-        if now >= self._count_until:
-            self._waited = 0.0
+        if now >= self._window_end:
+            self._waited_seconds = 0.0
             self._blocks = 0
-            self._count_until = now + 1
-        self._waited += waited
+            self._window_end = now + 1
+        self._waited_seconds += waited
         self._blocks += blocks
-        if self._waited >= _WAITED_SECONDS_MIN or self._blocks >= _BLOCKS_MIN:
+        if self._waited_seconds >= _WAITED_SECONDS_MIN or self._blocks >= _BLOCKS_MIN:
             self._active_until = now + _ACTIVE_SECONDS
 
     def is_in_memory(self, row: bytes) -> bool:
         """Whether RocksDB can read a row, and the large value that it may point to, without reading a file."""
+        # This call never reads the disk, and returns the value only if it is in memory.
         may_exist, value = self._db.key_may_exist(row, fetch=True)
         if value is None:
-            return not may_exist
+            return not may_exist  # a row that certainly does not exist needs no read either
         if _points_to_event(row, value):
             return self.is_in_memory(value)
         return True
@@ -145,16 +149,19 @@ class ColdReads:
 
         before = _usage()
         with suppress(Exception):  # the caller's own read reports the error
-            events = [row for row in rows if row[0] == LARGE]
-            latest = [row for row in rows if row[0] != LARGE]
-            values = self._db.get(latest) if latest else []
-            events += [value for row, value in zip(latest, values, strict=True) if _points_to_event(row, value)]
+            event_rows = [row for row in rows if row[0] == LARGE]
+            latest_rows = [row for row in rows if row[0] != LARGE]
+            values = self._db.get(latest_rows) if latest_rows else []
+            event_rows += [
+                value for row, value in zip(latest_rows, values, strict=True) if _points_to_event(row, value)
+            ]
 
-            for event in events:  # one at a time, since each may have megabytes
+            for event_row in event_rows:  # one at a time, since each may have megabytes
                 if allowance.bytes_left > 0:
-                    size = len(self._db.get([event])[0] or b"")
+                    size = len(self._db.get([event_row])[0] or b"")
                     allowance.bytes_left -= size
-        self._count(0.0, _fetched(before, _usage()) - _BLOCKS_A_ROW * len(rows))
+        blocks = _blocks_read_between(before, _usage())
+        self._add_to_window(waited=0.0, blocks=blocks - _TOLERATED_BLOCKS_PER_ROW * len(rows))
 
     def close(self) -> None:
         """Wait for the running reads. Call this before the database is closed."""

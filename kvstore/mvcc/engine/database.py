@@ -64,16 +64,20 @@ from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 
 _now = Histogram.now  # used only for measuring
-_HOLD_SECONDS: Final = 5.0
+_HOLD_SECONDS: Final = 5.0  # how long one call of `hold_compactions` postpones them
 # Compactions are postponed only while level 0 has fewer files than this. RocksDB slows writes at twice as many.
 _LEVEL0_HELD_MAX: Final = 20
-_CACHED_READS: Final = 8  # only one in this many reads fills the block cache, so it holds mostly hot blocks
+_READS_PER_CACHE_FILL: Final = 8  # only one in this many reads fills the block cache, so it holds mostly hot blocks
 _READ_AHEAD_BYTES: Final = 64 << 10
 _MAINTENANCE_SECONDS: Final = 0.01  # how often growing files are written back to the disk
 # Blob garbage collection stays off until this fraction of all blob data is garbage. During a large pruning, many files
 # are only partly garbage for a while, and relocating their remaining values would be wasted work.
 _GARBAGE_KEPT: Final = 1 / 3
-_SIZES: Final = ("rocksdb.cur-size-all-mem-tables", "rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size")
+_SIZE_PROPERTIES: Final = (
+    "rocksdb.cur-size-all-mem-tables",
+    "rocksdb.total-sst-files-size",
+    "rocksdb.total-blob-file-size",
+)
 
 
 def _uncached(db: Rdict) -> Rdict:
@@ -138,20 +142,21 @@ class Engine:
             raise read_error(path, text) from error
 
         if not read_only:
-            remove_table_file(path)
+            remove_table_file(path)  # a crash may have left a file that was being ingested
         self._db_get = self._db.get
         self._threads = DiskThreads(path)
-        self._maintain_at = 0.0
-        self._reads = 0
+        self._next_maintenance = 0.0
+        self._reads = 0  # counts the calls of `latest_rows`
         self._uncached = _uncached(self._db)
-        self.cold = ColdReads(self._db)
+        self.cold = ColdReads(self._db)  # prefetches rows in threads while reads wait for the disk
         self.tombstones = Tombstones(self._db)
+        # This must not refer to the engine, because `on_unused` calls it after the engine is gone.
         self._close = partial(_close, self.cold, self.tombstones, self._uncached, self._db)
         self._property = self._db.property_int_value
 
-        self._cleans_blobs = False
+        self._cleans_blobs = False  # whether garbage collection is on for blob files, which hold the large values
         self._must_clean_blobs = False  # forces blob garbage collection, during a defragmentation or an erasure
-        self._setting_blobs = asyncio.Lock()
+        self._blob_options_lock = asyncio.Lock()
         self._compactions_are_held = False  # see `hold_compactions`
         self._hold_until = 0.0  # the event loop's time at which compactions resume
 
@@ -168,19 +173,20 @@ class Engine:
 
     def get_latest(self, key: bytes) -> bytes | None:
         """The encoded KeyValue of a live key."""
-        kv = self.get(b"l" + key)
-        if kv is not None and kv[0] == LARGE:
+        kv = self.get(schema.LATEST + key)
+        if kv is not None and kv[0] == LARGE:  # the row only points to the event that holds the value
             return large_kv(self, kv)
         return kv
 
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
         """Read raw rows of `latest` in one batch. This takes 1/3 to 2/3 of the time of reading them one by one."""
         self._reads += 1
-        handle = self._uncached if self._reads % _CACHED_READS else self._db
+        fills_cache = self._reads % _READS_PER_CACHE_FILL == 0
+        handle = self._db if fills_cache else self._uncached
         get = cast("Callable[[list[bytes]], Rows]", handle.get)
         began = _now()
         try:
-            rows = self._threads.read(get, [b"l" + key for key in keys])
+            rows = self._threads.read(get, [schema.LATEST + key for key in keys])
         except Exception as error:
             raise self.unreadable(error) from error
         seconds = _now() - began
@@ -196,7 +202,10 @@ class Engine:
             raise self.unreadable(error) from error
 
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
-        """Return the error for unreadable or invalid data. `row` is the affected row, or the row just before it."""
+        """Build the error for unreadable or invalid data, report it to `on_unreadable`, and return it.
+
+        `what` is the cause. `row` is the affected row or the row just before it, and empty if that is unknown.
+        """
         if isinstance(what, DbClosedError):  # a read that arrives while the member shuts down
             return StoreError(f"the store in {self.path} is closed")
         if "blob" in str(what).lower():  # RocksDB does not say which file it is
@@ -238,6 +247,7 @@ class Engine:
             self.tombstones.remove_recent()
 
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
+        """Report a scan that may have crossed many tombstones. This may start a compaction of its range."""
         if self.read_only or low >= high:
             return
         if self._may_compact():
@@ -268,11 +278,11 @@ class Engine:
             self._db.write(batch, self._write_options)
             COMMITS.observe(COMMITS.now() - began)
             fail("storeAfterWrite")
-            if began >= self._maintain_at:
-                self._maintain_at = began + _MAINTENANCE_SECONDS
+            if began >= self._next_maintenance:
+                self._next_maintenance = began + _MAINTENANCE_SECONDS
                 self._maintain()
         except Exception as error:
-            raise self._failed(error) from error
+            raise self._write_error(error) from error
 
     def _maintain(self) -> None:
         """Start the background work that recent writes have made necessary."""
@@ -285,7 +295,7 @@ class Engine:
     def table_file(self) -> Iterator[TableFile]:
         """An empty file, for `ingest`."""
         try:
-            yield TableFile(self.path, table_options(), self._failed)
+            yield TableFile(self.path, table_options(), self._write_error)
         finally:
             with suppress(OSError):
                 remove_table_file(self.path)
@@ -306,7 +316,7 @@ class Engine:
         """Wait until RocksDB will not delay a write. Raises StoreError if a background error prevents that."""
         while self.crowded():
             if self._property("rocksdb.background-errors"):
-                raise self._failed("RocksDB could not write a file")
+                raise self._write_error("RocksDB could not write a file")
             await budget.stall()
 
     async def hold_compactions(self) -> None:
@@ -323,26 +333,26 @@ class Engine:
             return
         self._compactions_are_held = True
         await in_thread(lambda: self._set_holding(True))
-        loop.call_at(self._hold_until, self._release, self._hold_until)
+        loop.call_at(self._hold_until, self._resume_compactions, self._hold_until)
 
-    def _release(self, now: float) -> None:
+    def _resume_compactions(self, timer_time: float) -> None:
         """Resume compactions unless the hold was extended.
 
-        `now` is the timer's due time, because the loop's clock may be slightly behind it when the timer fires.
+        `timer_time` is the timer's due time, because the loop's clock may be slightly behind it when the timer fires.
         """
         loop = asyncio.get_running_loop()
-        if now < self._hold_until:
-            loop.call_at(self._hold_until, self._release, self._hold_until)
+        if timer_time < self._hold_until:
+            loop.call_at(self._hold_until, self._resume_compactions, self._hold_until)
         else:
-            loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._released)
+            loop.run_in_executor(None, self._set_holding, False).add_done_callback(self._finish_resuming)
 
-    def _released(self, done: "asyncio.Future[None]") -> None:
+    def _finish_resuming(self, done: "asyncio.Future[None]") -> None:
         """Retry if resuming compactions has failed, so that files do not pile up until RocksDB delays writes."""
         if done.exception() is None:
             self._compactions_are_held = False
         else:
             self._hold_until += _HOLD_SECONDS
-            self._release(asyncio.get_running_loop().time())
+            self._resume_compactions(asyncio.get_running_loop().time())
 
     def _set_holding(self, hold: bool) -> None:
         self._set({"disable_auto_compactions": "true" if hold else "false"})
@@ -402,7 +412,7 @@ class Engine:
             await fail_async("flushAfter")
             await self._clean_blobs()
         except Exception as error:
-            raise self._failed(error) from error
+            raise self._write_error(error) from error
 
     async def _clean_blobs(self) -> None:
         """Turn blob garbage collection on or off, as needed.
@@ -410,7 +420,7 @@ class Engine:
         While it is on, each compaction copies a quarter of all large values, whether or not their files have garbage. A
         file that holds only garbage is deleted even while it is off.
         """
-        async with self._setting_blobs:
+        async with self._blob_options_lock:
             garbage = self._property("rocksdb.live-blob-file-garbage-size") or 0
             total = self._property("rocksdb.live-blob-file-size") or 0
             should_clean = self._must_clean_blobs or garbage > total * _GARBAGE_KEPT
@@ -435,7 +445,7 @@ class Engine:
                 f"cannot make a checkpoint in {path} ({error}): free or replace the disk, then restart"
             ) from error
 
-    def _failed(self, what: object) -> StoreError:
+    def _write_error(self, what: object) -> StoreError:
         return StoreError(f"cannot write to the store in {self.path} ({what}): free or replace the disk, then restart")
 
     def estimated_rows(self) -> int:
@@ -444,7 +454,7 @@ class Engine:
 
     def size_bytes(self) -> int:
         """The size of all files and memtables."""
-        return sum([self._property(name) or 0 for name in _SIZES])
+        return sum([self._property(name) or 0 for name in _SIZE_PROPERTIES])
 
     def close(self) -> None:
         self._threads.close()
@@ -456,7 +466,7 @@ class Engine:
         `close` blocks, so `call` decides where to run it. Without this hook, Python would close the database as soon as
         the last reference is gone, while holding the GIL.
         """
-        weakref.finalize(self, call, self._close).atexit = False
+        weakref.finalize(self, call, self._close).atexit = False  # do not run it when the interpreter exits
 
 
 def open_read_only(path: Path) -> Engine:

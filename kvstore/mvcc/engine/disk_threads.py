@@ -12,11 +12,11 @@ from typing import Final, final
 Rows = list[bytes | None]
 
 _THREADS: Final = 8
-_ROWS_A_THREAD: Final = 16
+_ROWS_PER_JOB: Final = 16
 _FROM_DISK_SECONDS: Final = 40e-6  # a slower row read probably hit the disk; reads from memory take 3 to 10 us
-_GROWING: Final = 4  # maximum number of growing files: a table and a blob file each for flush and compaction
+_GROWING_FILES_MAX: Final = 4  # a flush and a compaction each write one table file and one blob file
 _BEGIN_WRITING: Final = 2  # SYNC_FILE_RANGE_WRITE
-_ALL: Final = ctypes.c_int64(0)
+_WHOLE_FILE: Final = ctypes.c_int64(0)  # as both the offset and the length, 0 selects the whole file
 _sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only Linux has it
 
 
@@ -25,23 +25,23 @@ class DiskThreads:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._threads = ThreadPoolExecutor(_THREADS, "store")  # the threads start on demand
-        self._under_way: Future[None] | None = None
+        self._under_way: Future[None] | None = None  # the last job that `write_back` has started
         self._sizes: dict[str, int] = {}  # the sizes of the newest files
         self._names: list[str] = []  # the names of the newest files
-        self._listed = 0  # the folder's modification time when the files were listed
+        self._listed_mtime_ns = 0  # the folder's modification time when the files were listed
 
     def read(self, get: Callable[[list[bytes]], Rows], rows: list[bytes]) -> Rows:
         """Read rows. If the first ones seem to come from the disk, the others are read in parallel."""
-        if len(rows) < 3 * _ROWS_A_THREAD:
+        if len(rows) < 3 * _ROWS_PER_JOB:  # too few for a timed sample and two parallel jobs
             return get(rows)
 
         began = perf_counter()
-        values = get(rows[:_ROWS_A_THREAD])
-        rest = rows[_ROWS_A_THREAD:]
-        if perf_counter() - began < _ROWS_A_THREAD * _FROM_DISK_SECONDS:
+        values = get(rows[:_ROWS_PER_JOB])
+        rest = rows[_ROWS_PER_JOB:]
+        if perf_counter() - began < _ROWS_PER_JOB * _FROM_DISK_SECONDS:
             return values + get(rest)
 
-        parts = [rest[at : at + _ROWS_A_THREAD] for at in range(0, len(rest), _ROWS_A_THREAD)]
+        parts = [rest[at : at + _ROWS_PER_JOB] for at in range(0, len(rest), _ROWS_PER_JOB)]
         for part_values in self._threads.map(get, parts):
             values += part_values
         return values
@@ -58,21 +58,22 @@ class DiskThreads:
             return
 
         with suppress(OSError):  # a file may have been deleted; RocksDB itself reports a failing disk
-            before = self._sizes
+            previous_sizes = self._sizes
             self._sizes = {name: (self._path / name).stat().st_size for name in self._newest()}
-            grown = [self._path / name for name, size in self._sizes.items() if size > before.get(name, 0)]
+            grown = [self._path / name for name, size in self._sizes.items() if size > previous_sizes.get(name, 0)]
             if grown:
                 self._under_way = self._threads.submit(_begin_writing, grown)
 
     def _newest(self) -> list[str]:
         """Return the names of the newest files. A large store has thousands, so they are listed only after a change."""
         modified_at = self._path.stat().st_mtime_ns
-        if modified_at != self._listed:
+        if modified_at != self._listed_mtime_ns:
             # List the folder on the event loop, because another thread would wait for the GIL after each name.
             names = sorted([name for name in os.listdir(self._path) if name.endswith((".sst", ".blob"))])
-            names.sort(key=lambda name: name.index("."))  # a number with more digits is higher
-            self._names = names[-_GROWING:]
-            self._listed = modified_at
+            # Files are numbered; this stable sort puts "1000000.sst" after "999999.sst".
+            names.sort(key=lambda name: name.index("."))
+            self._names = names[-_GROWING_FILES_MAX:]
+            self._listed_mtime_ns = modified_at
         return self._names
 
     def close(self) -> None:
@@ -84,5 +85,5 @@ def _begin_writing(files: list[Path]) -> None:
     for file in files:
         with suppress(OSError):
             descriptor = os.open(file, os.O_RDONLY)
-            _sync_file_range(descriptor, _ALL, _ALL, _BEGIN_WRITING)
+            _sync_file_range(descriptor, _WHOLE_FILE, _WHOLE_FILE, _BEGIN_WRITING)
             os.close(descriptor)

@@ -20,7 +20,9 @@ _GARBAGE_MAX: Final = 0.5  # a compaction begins if more than this fraction of t
 
 # Options that are set while the database is open: for a defragmentation, for an erasure, and after either.
 MERGE_EAGERLY: Final = {"level0_file_num_compaction_trigger": "1", "blob_garbage_collection_age_cutoff": "1.0"}
+# A file older than `ttl` seconds is compacted.
 MERGE_ALL: Final = {"level0_file_num_compaction_trigger": "1", "ttl": "1"}
+# Rewrite blob files of any age, however little garbage they have.
 CLEAN_ALL: Final = {"blob_garbage_collection_age_cutoff": "1", "blob_garbage_collection_force_threshold": "1e-15"}
 MERGE_NORMALLY: Final = {
     "level0_file_num_compaction_trigger": str(_FILES_MERGED),
@@ -34,7 +36,7 @@ def table_options() -> BlockBasedOptions:
     table = BlockBasedOptions()
     # The Bloom filter covers whole keys, so most gets of missing keys read no block. A false positive does read a
     # block, and may stall the event loop on the disk. With 10 bits per key, each file would have 1 % false positives.
-    table.set_bloom_filter(20, False)
+    table.set_bloom_filter(20, False)  # 20 bits per key, in one filter for each file
     return table
 
 
@@ -73,6 +75,7 @@ def database_options(cache_bytes: int) -> Options:
     options.set_level_zero_stop_writes_trigger(80)
     # Limit the write rate: an unthrottled flush would fill the disk's queue and delay the Raft log's fsyncs
     # (disk_threads.py).
+    # Refilled every 5000 us, with the default fairness of 10.
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
 
     compact_dense_files(options)

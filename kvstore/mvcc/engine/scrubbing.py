@@ -23,7 +23,10 @@ from kvstore.mvcc.store import MvccStore
 
 _LAST_LEVEL: Final = 6
 _POLL_SECONDS: Final = 0.1
-# The lines of RocksDB's list of files.
+# The lines of RocksDB's list of files begin like these:
+#   "--- level 6 ---"
+#   " 12:1043[5 .. 9]"   table file 12 has 1043 bytes, and the writes with the sequence numbers 5 to 9
+#   "blob_file_number: 13 total_blob_count: 8 ... garbage_blob_count: 2 "
 _LEVEL: Final = re.compile(r"--- level (?P<level>\d+) ---")
 _TABLE: Final = re.compile(r" (?P<number>\d+):\d+\[(?P<lowest_sequence>\d+) \.\. \d+\]")
 _BLOB: Final = re.compile(r"blob_file_number: (?P<number>\d+) .* garbage_blob_count: (?P<garbage>\d+) ")
@@ -67,12 +70,14 @@ async def scrub(store: MvccStore) -> bool:
                 await engine.merge_all(blobs=blobs)
             await asyncio.sleep(_POLL_SECONDS)
 
-    start = engine.sequence
+    start_sequence = engine.sequence  # RocksDB numbers its writes, and this is the last one so far
     await engine.flush()
     try:
+        # Step 1: merge all earlier writes into the last level.
         await engine.merge_all(blobs=False)
-        await merge_until(lambda files: all(sequence > start for sequence in files.unmerged), blobs=False)
+        await merge_until(lambda files: all(sequence > start_sequence for sequence in files.unmerged), blobs=False)
 
+        # Step 2: replace the blob files that hold dropped values.
         with_garbage = _files(engine).with_garbage
         if with_garbage:
             await engine.merge_all(blobs=True)

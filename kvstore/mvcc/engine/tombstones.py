@@ -20,7 +20,7 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Options, Rdict,
 from kvstore.mvcc import schema
 
 MEMTABLE_MAX: Final = 80_000  # crossing this many takes about 25 ms
-LOST_SECONDS_MAX: Final = 0.005
+LOST_SECONDS_MAX: Final = 0.005  # each time that scans have lost this much, the last one's range is checked
 _WINDOW_ROWS: Final = 32_768  # a file is compacted if half of this many adjacent rows are tombstones
 _RUN_MIN: Final = 16  # fewer tombstones between two rows cost about as much as reading a row
 _TOMBSTONE_SECONDS_MAX: Final = 3e-6  # ten times what it takes to cross a tombstone
@@ -29,6 +29,7 @@ _REST: Final = 4  # the pause after a compaction, as a multiple of its duration
 
 
 def compact_dense_files(options: Options) -> None:
+    # 0.0 turns off the trigger by the ratio in the whole file.
     options.add_compact_on_deletion_collector_factory(_WINDOW_ROWS, _WINDOW_ROWS // 2, 0.0)
 
 
@@ -49,23 +50,33 @@ class Tombstones:
             self._start("flush", self._db.flush)
 
     def remove_recent(self) -> None:
-        """Merge the memtable and level 0 downwards. They all have the state's row, so its range selects them."""
+        """Compact the memtable and the files of level 0, if the memtable has enough tombstones.
+
+        Every commit writes the row META_STATE, so compacting the range of that one row selects them all.
+        """
         if self._count_in_memtable() >= _RECENT_MIN and self._may_compact():
             self._start("compaction", lambda: self._compact(schema.META_STATE, schema.after(schema.META_STATE)))
 
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
-        """Record that reading the `rows` rows of [low, high) took `lost_seconds` longer than it should."""
+        """Record that reading the `rows` rows of [low, high) took `lost_seconds` longer than it should.
+
+        This starts a compaction of the range if tombstones are the cause.
+        """
         self._lost_seconds += lost_seconds
         if self._lost_seconds < LOST_SECONDS_MAX:
             return
         self._lost_seconds = 0.0
-        # A scan is also slow on a busy CPU, where a needless compaction hurts most. So the run must explain the loss.
-        length = max(_RUN_MIN, int(lost_seconds / (rows + 1) / _TOMBSTONE_SECONDS_MAX))
-        if self._may_compact() and self.has_run(low, high, rows, length):
+        # A scan is also slow on a busy CPU, where a needless compaction hurts most. So compact only if there is a run
+        # of adjacent tombstones that is long enough to explain the time lost per move of the iterator.
+        run_length = max(_RUN_MIN, int(lost_seconds / (rows + 1) / _TOMBSTONE_SECONDS_MAX))
+        if self._may_compact() and self.has_run(low, high, rows, run_length):
             self._start("compaction", lambda: self._compact(low, high))
 
     def has_run(self, low: bytes, high: bytes, rows: int, length: int = _RUN_MIN) -> bool:
-        """Whether more than `length` adjacent tombstones lie among the first rows."""
+        """Whether more than `length` adjacent tombstones lie among the first `rows` rows of [low, high).
+
+        Iterators do not show tombstones. So this probes with one that fails if a move has to skip more than `length`.
+        """
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
         options.set_max_skippable_internal_keys(length)
@@ -110,5 +121,5 @@ class Tombstones:
         """Cancel a compaction, and wait for the threads. Call this last, since RocksDB may then flush no more."""
         self._is_closed = True
         if self._is_running("compaction"):
-            self._db.cancel_all_background(False)
+            self._db.cancel_all_background(False)  # False: do not wait
         self._threads.shutdown()

@@ -20,7 +20,7 @@ from kvstore.pb.history_pb2 import Change, ReadHistoryRequest
 __all__ = ["Bounds", "change_of", "read_history"]
 
 _FEW_REVISIONS: Final = 5_000  # reads that span fewer revisions than this are not throttled
-_STEP: Final = 64  # number of changes built between checks of the time slice
+_CHANGES_PER_STEP: Final = 64  # number of changes built between checks of the time slice
 
 
 async def read_history(
@@ -33,7 +33,7 @@ async def read_history(
     parts: read only these parts of the request's range, which are in order and do not overlap.
     """
     last_revision = reader.current_revision
-    if request.to_revision > 0:
+    if request.to_revision > 0:  # 0 means up to the newest revision
         last_revision = min(request.to_revision, last_revision)
     if parts is None:
         parts = [range_bounds(request.key, request.range_end)]
@@ -46,11 +46,12 @@ async def read_history(
     stream = _open_events(reader, request, parts, last_revision)
     has_limit = request.limit > 0
     remaining = request.limit
+    # `metered` counts each list of events towards the member's memory limit for responses.
     async with aclosing(metered(stream, reader.responses, _event_bytes)) as chunks:
         async for events in chunks:
             changes: list[Change] = []
-            for start in range(0, len(events), _STEP):
-                changes += _matching_changes(records, request, events[start : start + _STEP])
+            for start in range(0, len(events), _CHANGES_PER_STEP):
+                changes += _matching_changes(records, request, events[start : start + _CHANGES_PER_STEP])
                 if has_limit and len(changes) >= remaining:
                     yield changes[:remaining]
                     return
@@ -64,8 +65,10 @@ async def read_history(
 def _open_events(
     reader: EngineReader, request: ReadHistoryRequest, parts: Sequence[Bounds], last_revision: int
 ) -> EventStream:
-    first, end = _event_rows(request, last_revision)
-    open_stream = partial(events_of, reader, first=first, end=end, backwards=request.backwards, enough=request.limit)
+    first_row, end_row = _event_rows(request, last_revision)
+    open_stream = partial(
+        events_of, reader, first=first_row, end=end_row, backwards=request.backwards, enough=request.limit
+    )
     if len(parts) == 1:
         return open_stream(*parts[0])
     return merged_events(open_stream, parts, request.backwards)
@@ -75,15 +78,16 @@ def _event_rows(request: ReadHistoryRequest, last_revision: int) -> tuple[bytes,
     """Return the rows [first, end) of the events that the request covers."""
     # Revision 1 is the empty store, so starting there means the same as starting at 0: all retained history.
     first_revision = request.from_revision if request.from_revision > 1 else 0
-    first = schema.event_from(first_revision)
-    end = schema.event_from(last_revision + 1)
+    first_row = schema.event_from(first_revision)
+    end_row = schema.event_from(last_revision + 1)
     if not request.HasField("after"):
-        return first, end
+        return first_row, end_row
 
-    last_seen = schema.event_row(max(request.after.revision, 0), request.after.sub)
+    # The client resumes after a change that it has received. Appending 00 to a row gives the next possible row.
+    last_seen_row = schema.event_row(max(request.after.revision, 0), request.after.sub)
     if request.backwards:
-        return first, min(end, last_seen)
-    return max(first, last_seen + b"\0"), end
+        return first_row, min(end_row, last_seen_row)
+    return max(first_row, last_seen_row + b"\0"), end_row
 
 
 def _event_bytes(stored: StoredEvent) -> int:
@@ -107,7 +111,7 @@ def change_of(records: Records, stored: StoredEvent) -> Change:
     """Return an event together with its author, its time and its TTL."""
     row, event = stored
     revision, sub = schema.split_event(row)
-    record, origin = records.of(revision)
+    record, origin = records.of(revision)  # the log entry that made the revision, and the request within that entry
     change = Change(
         time=record.time,
         index=record.index,
@@ -118,11 +122,13 @@ def change_of(records: Records, stored: StoredEvent) -> Change:
         sub=sub,
     )
 
-    ttl = record_of(records.reader, revision, event)
-    change.event.ParseFromString(event + event_fields(ttl))
-    if ttl is not None:
-        change.ttl_changes.extend(dated_changes(records.reader, ttl))
-        if ttl.expired:  # attribute an expiry to the user who set the TTL, not to the request that removed the key
-            change.user = ttl.user
+    ttl_record = record_of(records.reader, revision, event)
+    # Concatenating protobuf messages merges their fields.
+    change.event.ParseFromString(event + event_fields(ttl_record))
+    if ttl_record is not None:
+        change.ttl_changes.extend(dated_changes(records.reader, ttl_record))
+        # Attribute an expiry to the user who set the TTL, not to the request that removed the key.
+        if ttl_record.expired:
+            change.user = ttl_record.user
             change.request_id = ""
     return change

@@ -21,7 +21,7 @@ _CHUNK: Final = 256
 async def digest(store: MvccStore, first: int, last: int) -> bytes:
     """Return the SHA-256 of the revisions `first` to `last`, inclusive. Raises KvError if some are pruned."""
     hasher = sha256()
-    with await comparable_view(store) as view:
+    with await comparable_view(store) as view:  # waits for erasures, which each member carries out at its own pace
         check_known(store, first)
         budget = view.background_budget()
 
@@ -53,6 +53,6 @@ def _hashed_pieces(view: ReadView, rows: list[tuple[bytes, bytes]]) -> Iterator[
             if revision < complete_from and revision < view.pruned.at(event_key(value)):
                 continue  # the event is pruned, though this member has not deleted it yet
             ttl_fields = event_fields(record_of(view, revision, value))
-        yield b"%b%d " % (row, len(value))
+        yield b"%b%d " % (row, len(value))  # the length keeps the boundaries between values unambiguous
         yield value
         yield ttl_fields

@@ -9,6 +9,9 @@ stored in the same batch as the events, so the work resumes after a crash, or on
 
 Pruning (pruning.py) may run at the same time. If it has deleted a key's newer versions, an older version may look like
 the key's value at R and is skipped here. That is harmless, because pruning deletes the older version too.
+
+Erasures are numbered from 1. `store.erasures` of them have been requested, and `store.erased` are finished. They find
+the events through `versions`, the index from each key to its changes, newest first.
 """
 
 import asyncio
@@ -49,9 +52,9 @@ async def erase_rows(store: MvccStore) -> None:
     budget = store.background_budget()
     number = store.erased + 1
     while _is_next(store, number):
-        await store.engine.settle(budget)
+        await store.engine.settle(budget)  # waits until RocksDB will not delay a write
         await fail_async("eraseBeforeBatch")
-        if store.compacted_revision:  # wait for pruning.py to finish rebuilding the rows of `versions`
+        if store.versions_missing_until:  # wait for pruning.py to finish rebuilding the rows of `versions`
             await asyncio.sleep(_POLL_SECONDS)
         elif _is_next(store, number):  # a snapshot may have replaced the state meanwhile
             is_finished = _erase_some(store, budget)
@@ -72,10 +75,10 @@ def _erase_some(store: MvccStore, budget: Budget) -> bool:
     """
     erasure = read_erasure(store, store.erased + 1)
     progress = store.get(schema.META_ERASED) or b""
-    previous = progress[_COUNT_BYTES:]
+    previous_row = progress[_COUNT_BYTES:]  # empty if this erasure has not begun
     low, high = _version_rows(erasure)
-    if previous:
-        low = previous + b"\0"
+    if previous_row:
+        low = previous_row + b"\0"
     rows = store.scan(low, high).rows(_CHUNK)
 
     batch = store.engine.batch()
@@ -85,16 +88,16 @@ def _erase_some(store: MvccStore, budget: Budget) -> bool:
         store.erased = erasure.number
         return True
 
-    for row, mark in rows:
-        if mark != schema.TOMBSTONE and _is_replaced(row, previous, erasure.revision):
+    for row, change_kind in rows:
+        if change_kind != schema.TOMBSTONE and _is_replaced(row, previous_row, erasure.revision):
             _, revision, sub = schema.split_version(row)
             event = _event_without_value(store, revision, sub)
             if event is not None:
                 batch.put(schema.event_row(revision, sub), event)
-        previous = row
+        previous_row = row
         if budget.spent():
             break
-    batch.put(schema.META_ERASED, schema.pack_u64(store.erased) + previous)
+    batch.put(schema.META_ERASED, schema.pack_u64(store.erased) + previous_row)
     store.write(batch)
     return False
 
@@ -111,11 +114,15 @@ def _event_without_value(reader: Reader, revision: int, sub: int) -> bytes | Non
     return erased_event(event)
 
 
-def _is_replaced(row: bytes, previous: bytes, revision: int) -> bool:
-    """Whether a key's version was replaced at or before `revision`. `previous` is the preceding row in the scan."""
-    if not previous:
+def _is_replaced(row: bytes, previous_row: bytes, revision: int) -> bool:
+    """Whether a key's version was replaced at or before `revision`.
+
+    `previous_row` precedes `row` in the scan, or is empty at its start. If it belongs to the same key, it is the next
+    newer change, which replaced this version.
+    """
+    if not previous_row:
         return False
-    prefix, replaced_at, _ = schema.split_version(previous)
+    prefix, replaced_at, _ = schema.split_version(previous_row)
     is_same_key = prefix == row[: -schema.POSITION_BYTES]
     return is_same_key and replaced_at <= revision
 
@@ -129,12 +136,13 @@ async def preview(store: MvccStore, erasure: Erasure) -> EraseResponse:
         budget = view.budget()
         scan = view.scan(*_version_rows(erasure))
         while rows := scan.rows(_CHUNK):
-            for row, mark in rows:
+            for row, change_kind in rows:
+                # Count at least one chunk, however slow the member is.
                 is_out_of_time = counter.versions >= _CHUNK and loop.time() >= deadline
                 if is_out_of_time or counter.versions >= PREVIEW_VERSIONS_MAX:
                     counter.response.more = True
                     return counter.response
-                counter.add(row, mark)
+                counter.add(row, change_kind)
                 await budget.pause_if_spent()
     return counter.response
 
@@ -151,8 +159,8 @@ class _PreviewCounter:
         self.versions = 0
         self.response = EraseResponse()
 
-    def add(self, row: bytes, mark: bytes) -> None:
-        if mark != schema.TOMBSTONE:
+    def add(self, row: bytes, change_kind: bytes) -> None:
+        if change_kind != schema.TOMBSTONE:
             self._add_put(row)
         self._previous_row = row
         self.versions += 1
@@ -162,7 +170,7 @@ class _PreviewCounter:
         if _is_replaced(row, self._previous_row, self._revision):
             if _event_without_value(self._view, revision, sub) is not None:
                 self._count_erased(prefix)
-        elif revision <= self._revision:
+        elif revision <= self._revision:  # this is the key's value at the erasure's revision
             self._count_kept(prefix)
 
     def _count_erased(self, prefix: bytes) -> None:

@@ -26,7 +26,7 @@ from kvstore.pb.command_pb2 import HistoryHorizon, TopicStart
 @dataclass(frozen=True, slots=True)
 class Horizon:
     keys: tuple[bytes, ...] = (b"",)  # the first key of each step, in order; a step is a key range with one revision
-    revisions: tuple[int, ...] = (0,)
+    revisions: tuple[int, ...] = (0,)  # the revision of each step; 0 prunes nothing
     # A topic's prefix -> its first retained revision
     topics: dict[bytes, int] = field(default_factory=dict, compare=False)
 
@@ -45,15 +45,16 @@ class Horizon:
     @staticmethod
     def of_prefixes(revisions: Mapping[bytes, int]) -> "Horizon":
         """Build a horizon in which each key has the revision of its longest prefix. The empty prefix is required."""
-        edges = set(revisions)
+        # A key's longest prefix can change only where the keys of a prefix begin or end.
+        step_starts = set(revisions)
         for prefix in revisions:
             if prefix.strip(b"\xff"):  # otherwise no key comes after the keys of this prefix
-                edges.add(schema.after(prefix))
+                step_starts.add(schema.after(prefix))
 
         steps = []
-        for edge in edges:
-            longest_prefix = max(filter(edge.startswith, revisions), key=len)
-            steps.append((edge, revisions[longest_prefix]))
+        for step_start in step_starts:
+            longest_prefix = max(filter(step_start.startswith, revisions), key=len)
+            steps.append((step_start, revisions[longest_prefix]))
         return Horizon.of(steps)
 
     @staticmethod
@@ -68,15 +69,16 @@ class Horizon:
         return HistoryHorizon(keys=self.keys, revisions=self.revisions, topics=topics)
 
     def at(self, key: bytes) -> int:
+        """Return the revision of the step that contains `key`."""
         return self.revisions[bisect_right(self.keys, key) - 1]
 
     def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
-        """Return the highest revision among the keys of [low, high)."""
+        """Return the highest revision among the keys of [low, high). By default, the range covers all keys."""
         highest = max([self.revisions[step] for step in self._steps(low, high)])
         if not self.topics or high is None:
             return highest
 
-        topic = topic_prefix(low)
+        topic = topic_prefix(low)  # empty unless `low` is a key of a topic
         if topic and high <= schema.after(topic):  # the range lies within one topic
             return max(highest, self.topics.get(topic, 0))
         return highest
@@ -96,7 +98,8 @@ class Horizon:
     def raised(self, other: "Horizon") -> "Horizon":
         """Return a horizon in which each key has the later of its two revisions."""
         steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
-        # Sort, so that the dict below keeps the later start of a topic that is in both horizons.
+        # A topic needs an entry only if it starts later than its step. If it is in both horizons, sorting puts the
+        # later start last, so that the dict keeps that one.
         starts = sorted([*self.topics.items(), *other.topics.items()])
         topics = {topic: start for topic, start in starts if start > steps.at(topic)}
         return Horizon(steps.keys, steps.revisions, topics)

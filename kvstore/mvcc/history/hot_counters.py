@@ -1,4 +1,8 @@
-"""Finds the counters that fill the history, so that they are pruned before other keys when it exceeds its limit."""
+"""Finds the counters that fill the history, so that they are pruned before other keys when it exceeds its limit.
+
+A *counter* is a user's key whose value is an integer. The result is a `Horizon`, which maps each range of keys (a
+*step*) to the revision before which its history is pruned. An empty Horizon prunes nothing.
+"""
 
 import re
 from collections import Counter
@@ -23,7 +27,7 @@ HOT_SAMPLES: Final = 6  # a key or prefix that occurs in this many samples is ho
 STEPS_MAX: Final = 1024
 PREFIX_BYTES_MAX: Final = 256
 _NO_COUNTER: Final = b""  # stands for the key of every sample that is not a counter
-_PART: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # a segment of a key, with the separators that follow it
+_SEGMENT: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # splits "hits/eu:7" into "hits/", "eu:", "7" and ""
 
 
 def counter_horizon(store: MvccStore, limit: int) -> Horizon:
@@ -35,16 +39,18 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
         return Horizon()
     if len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
-    due = due_revision(store, HistoryBudget(bytes=limit), 0)
-    if not due:
+    prune_before = due_revision(store, HistoryBudget(bytes=limit), now=0)  # a limit in bytes needs no time
+    if not prune_before:  # the history fits
         return Horizon()
 
-    # Start sampling a little before `due`, because with a small limit there are too few revisions after it.
-    first_sampled = first_with(store, written_at(store, due) - MARK_BYTES, due)
+    # Start sampling MARK_BYTES of writes earlier, because a small limit leaves too few revisions after `prune_before`.
+    first_sampled = first_with(store, written_at(store, prune_before) - MARK_BYTES, prune_before)
     samples = _sample_keys(store, first_sampled)
-    if 2 * samples[_NO_COUNTER] >= samples.total():
+    are_mostly_counters = samples[_NO_COUNTER] < samples.total() / 2
+    if not are_mostly_counters:
         return Horizon()
-    return Horizon.of_prefixes({b"": 0} | dict.fromkeys(_hot_prefixes(samples), due))
+    other_keys = {b"": 0}  # the empty prefix matches every key, and revision 0 prunes nothing
+    return Horizon.of_prefixes(other_keys | dict.fromkeys(_hot_prefixes(samples), prune_before))
 
 
 def _sample_keys(store: MvccStore, first_revision: int) -> Counter[bytes]:
@@ -55,7 +61,7 @@ def _sample_keys(store: MvccStore, first_revision: int) -> Counter[bytes]:
         # Pick revisions pseudo-randomly, because a fixed stride could miss counters that are written in rotation.
         spread = int.from_bytes(sha256(b"%d" % number).digest(), "big")
         revision = first_revision + spread % revision_count
-        event = store.get(schema.event_row(revision, 0))
+        event = store.get(schema.event_row(revision, sub=0))
         if event is not None:
             samples[_counter_key(event)] += 1
     return samples
@@ -73,7 +79,11 @@ def _counter_key(event: bytes) -> bytes:
 
 
 def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
-    """Return the longest prefixes with enough samples. Trailing digits are stripped, so that IDs share a prefix."""
+    """Return the longest prefixes with enough samples. This consumes `samples`.
+
+    Each round takes the longest entry. Unless that is hot, its count moves to a shorter prefix, until only the empty
+    prefix is left. Trailing digits always go, so that IDs share a prefix: "hits/user17", "hits/user", "hits/", "".
+    """
     hot: list[bytes] = []
     while prefix := max(samples, key=len, default=b""):
         count = samples.pop(prefix)
@@ -83,7 +93,7 @@ def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
         elif count >= HOT_SAMPLES:
             hot.append(prefix)
         else:
-            segments = _PART.findall(prefix)[:-1]  # the final match is empty
+            segments = _SEGMENT.findall(prefix)[:-1]  # the final match is empty
             parent = b"".join(segments[:-1])
             samples[parent] += count
     return hot

@@ -2,6 +2,9 @@
 
 A long read is throttled to half a core, like compaction, because it can last for minutes while other clients read and
 write. No view or iterator stays open between two yielded lists, since it would keep old files in use.
+
+`reader.horizon` gives the revision at which each key's history begins. `reader.pruned` is the same, except that it is
+later for topics whose own limits have removed messages.
 """
 
 from collections.abc import AsyncGenerator
@@ -15,7 +18,7 @@ from kvstore.mvcc.store import EngineReader
 
 LIST_EVENTS: Final = 1024
 LIST_BYTES: Final = 512 << 10
-_FREE_SLICES: Final = 4  # a read is throttled after this many time slices
+_UNTHROTTLED_SLICES: Final = 4  # a read is throttled after this many time slices
 
 
 async def events_of(
@@ -33,40 +36,42 @@ async def events_of(
     If `first` is `event_from(0)`, reading starts at the oldest revision that is retained for all these keys. Raises
     KvError if some of the events are pruned, except that messages pruned by a topic's limits are skipped.
 
-    enough: a list is yielded as soon as it has this many events, for a caller that may need no more.
+    enough: a list is yielded as soon as it has this many events, for a caller that may need no more. With 0, only
+    LIST_EVENTS and LIST_BYTES limit a list.
     """
-    from_oldest = first == schema.event_from(0)
-    if from_oldest:
+    # A read of "all that is retained" does not fail if pruning advances meanwhile. Its start moves along instead.
+    follows_pruning = first == schema.event_from(0)
+    if follows_pruning:
         first = schema.event_from(reader.horizon.highest(low, high))
     search = EventSearch(low, high, first, end, backwards)
     _check_retained(reader, low, high, search.first_revision)
 
     events_max = enough if 0 < enough < LIST_EVENTS else LIST_EVENTS
     budget = reader.budget()
-    slices = 0
+    slices_used = 0
 
     while not search.done:
         events: list[StoredEvent] = []
         size = 0
         while not search.done and size < LIST_BYTES and len(events) < events_max:
             if budget.spent():
-                slices += 1
-                if slices == _FREE_SLICES:
+                slices_used += 1
+                if slices_used == _UNTHROTTLED_SLICES:
                     budget = reader.background_budget()
                 await budget.pause()
 
-            if not from_oldest:
+            if not follows_pruning:
                 _check_retained(reader, low, high, search.first_revision)
             step_events = _unpruned(reader, search.step(reader))
             events += step_events
             size += sum([len(event) for _, event in step_events])
 
-        if from_oldest:  # the oldest revision moves with the pruning, as long as that leaves no gap
+        if follows_pruning:  # drop the events that were pruned during the pauses above
             first = schema.event_from(reader.horizon.highest(low, high))
             events = [(row, event) for row, event in events if row >= first]
         if events:
             if not backwards:
-                from_oldest = False  # from here on, pruning would leave a gap after these events
+                follows_pruning = False  # from here on, pruning would leave a gap after these events
             yield events
 
 

@@ -1,4 +1,7 @@
-"""Merges the events of several key ranges into the order of the log."""
+"""Merges the events of several key ranges into the order of the log.
+
+An event is a pair of its row key and its encoded Event. Row keys sort in the order of the log, and so do the pairs.
+"""
 
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
@@ -57,16 +60,20 @@ async def _refill(buffers: _Buffers) -> None:
 
 
 def _take_ordered(buffers: _Buffers, backwards: bool) -> list[StoredEvent]:
-    """Remove and return the events that no unread event can precede: those up to the nearest end of a buffer."""
+    """Remove and return the buffered events that no unread event can precede.
+
+    A stream's unread events all come after its last buffered one. So it is safe to go as far as the buffer that ends
+    first.
+    """
     last_events = [events[-1] for events in buffers.values()]
-    bound, _ = max(last_events) if backwards else min(last_events)
+    last_safe_row, _ = max(last_events) if backwards else min(last_events)
 
     ordered: list[StoredEvent] = []
     for events in buffers.values():
         if backwards:
-            ready = [(row, event) for row, event in events if row >= bound]
+            ready = [(row, event) for row, event in events if row >= last_safe_row]
         else:
-            ready = [(row, event) for row, event in events if row <= bound]
+            ready = [(row, event) for row, event in events if row <= last_safe_row]
         del events[: len(ready)]
         ordered += ready
     return sorted(ordered, reverse=backwards)
@@ -74,7 +81,7 @@ def _take_ordered(buffers: _Buffers, backwards: bool) -> list[StoredEvent]:
 
 def _is_in(ranges: Sequence[Bounds], key: bytes) -> bool:
     """Whether a range contains the key, which must not be before the first range."""
-    position = bisect_right(ranges, key, key=itemgetter(0)) - 1
+    position = bisect_right(ranges, key, key=itemgetter(0)) - 1  # the last range that begins at or before the key
     _, high = ranges[position]
     return high is None or key < high
 

@@ -7,7 +7,8 @@ after it, and a scan in either direction reads each record once.
 If the cluster was restored from a snapshot file, one record without origins covers everything in that file. The authors
 and times of these revisions are unknown, and only the changes that the file had kept are available.
 
-All times here are cluster times (time_corrections.py). A query about pruned history is refused.
+All times here are *cluster times* in nanoseconds: the times of log entries, less any corrections of a clock that ran
+ahead. A time of 0 means that it is unknown. A query about pruned history is refused.
 """
 
 from bisect import bisect_right
@@ -18,12 +19,12 @@ from typing import Final, final
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections, read_offset
-from kvstore.mvcc.store import EngineReader, MvccStore
+from kvstore.mvcc.store import REVISION_EMPTY, REVISION_FIRST_CHANGE, EngineReader, MvccStore
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 
 _NO_ORIGIN: Final = Origin()
 _RECORDS_END: Final = schema.after(schema.RECORD)
-_PRUNED: Final = "the limit of a topic or the retention policy has pruned the history of some of these keys"
+_PRUNED_REASON: Final = "the limit of a topic or the retention policy has pruned the history of some of these keys"
 
 
 @final
@@ -33,18 +34,18 @@ class Records:
     def __init__(self, reader: EngineReader) -> None:
         self.reader = reader
         self._corrections = read_corrections(reader)
-        self._first = 0  # `_record` covers the revisions from `_first` to `_last`
-        self._last = -1
+        self._first_revision = 0  # `_record` covers the revisions from this one to `_last_revision`; at first, none
+        self._last_revision = -1
         self._record = EntryRecord()
         self._origins: Sequence[Origin] = ()
 
     def of(self, revision: int) -> tuple[EntryRecord, Origin]:
         """Return the record and the origin of an existing revision."""
-        if not self._first <= revision <= self._last:
+        if not self._first_revision <= revision <= self._last_revision:
             self._load(revision)
 
         # Origins are in the order of their revisions, and usually each revision has one.
-        position = revision - self._first
+        position = revision - self._first_revision
         if 0 <= position < len(self._origins):
             origin = self._origins[position]
             if origin.revision == revision:
@@ -56,13 +57,15 @@ class Records:
         return self._record, _NO_ORIGIN
 
     def _load(self, revision: int) -> None:
+        """Cache the record that covers `revision`, with its time converted to cluster time."""
         stored = _read_record(self.reader, revision)
         assert stored is not None, f"no record for revision {revision}"
-        self._last, self._record = stored
+        self._last_revision, self._record = stored
         if self._corrections and self._record.time:
-            self._record.time = date_of(self._corrections, self._last, self._record.time)
+            self._record.time = date_of(self._corrections, self._last_revision, self._record.time)
         self._origins = self._record.origins
-        self._first = self._origins[0].revision if self._origins else 0
+        # The record of a snapshot file has no origins, and covers all earlier revisions.
+        self._first_revision = self._origins[0].revision if self._origins else 0
 
 
 def _read_record(reader: EngineReader, revision: int) -> tuple[int, EntryRecord] | None:
@@ -71,7 +74,7 @@ def _read_record(reader: EngineReader, revision: int) -> tuple[int, EntryRecord]
     if not rows:
         return None
     row, value = rows[0]
-    return schema.unpack_u64(row[1:]), EntryRecord.FromString(value)
+    return schema.unpack_u64(row.removeprefix(schema.RECORD)), EntryRecord.FromString(value)
 
 
 def _is_from_restore(record: EntryRecord) -> bool:
@@ -81,7 +84,7 @@ def _is_from_restore(record: EntryRecord) -> bool:
 
 def time_of(reader: EngineReader, revision: int) -> int:
     """Return when a revision was made, or 0 if that is unknown or the revision does not exist yet."""
-    if not 1 < revision <= reader.current_revision:
+    if not REVISION_EMPTY < revision <= reader.current_revision:
         return 0
     record, _ = Records(reader).of(revision)
     return record.time
@@ -99,7 +102,7 @@ def first_known(reader: EngineReader) -> int:
         last_revision, record = stored
         if not record.origins:  # the record of a snapshot file
             return last_revision
-    return max(reader.first_revision, 1)
+    return max(reader.first_revision, REVISION_EMPTY)
 
 
 def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
@@ -119,9 +122,11 @@ def revision_at(store: MvccStore, time: int) -> int:
     Raises KvError if that revision is pruned, or predates the snapshot file that the cluster was restored from.
     """
     revision = newest_at(store, time)
-    if revision <= 1 or revision != first_known(store):
+    if revision <= REVISION_EMPTY or revision != first_known(store):
         return revision
 
+    # `newest_at` also returns the first known revision if `time` is before the history, so check for that. A revision
+    # from a snapshot file has no time, and the time of the last entry stands in for it.
     history_began = time_of(store, revision) or last_time(store)
     if time >= history_began:
         return revision
@@ -144,11 +149,12 @@ def revision_since(store: MvccStore, time: int) -> int:
 
 def newest_at(store: MvccStore, time: int) -> int:
     """Like `revision_at`, but return the first known revision for a time before the history."""
-    low = first_known(store)
-    high = store.current_revision
+    oldest = first_known(store)
+    newest = store.current_revision
     if time >= last_time(store):
-        return high
-    return low + bisect_right(range(low + 1, high + 1), time, key=lambda revision: time_of(store, revision))
+        return newest
+    # Times ascend with revisions, so a binary search counts the later revisions that were made by `time`.
+    return oldest + bisect_right(range(oldest + 1, newest + 1), time, key=lambda revision: time_of(store, revision))
 
 
 def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None] | None = None) -> None:
@@ -156,27 +162,35 @@ def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | 
 
     keys: a range [low, high) that must be available in full. Without it, one available key is enough.
     """
-    if revision <= 1:
+    if revision <= REVISION_EMPTY:
         return
-    begin = reader.first_revision if keys is None else reader.horizon.highest(*keys)
-    if revision < begin:
-        raise pruned_error(reader, f"revision {revision}", begin)
-    first = first_known(reader)
-    if revision < min(first, reader.compact_revision):
-        raise _snapshot_file_error(first, f"revision {revision} is older")
+    oldest_retained = reader.first_revision if keys is None else reader.horizon.highest(*keys)
+    if revision < oldest_retained:
+        raise pruned_error(reader, f"revision {revision}", oldest_retained)
+    complete_from = first_known(reader)
+    # A snapshot file has the state at each revision from its compact revision on, but at no earlier one.
+    if revision < min(complete_from, reader.compact_revision):
+        raise _snapshot_file_error(complete_from, f"revision {revision} is older")
 
 
 def pruned_warning(reader: EngineReader, revision: int, parts: Sequence[tuple[bytes, bytes | None]]) -> str:
-    """Return a warning if some keys of these ranges are pruned at `revision`, or "". 0 and 1 mean what is left."""
+    """Return a warning if some keys of these ranges are pruned at `revision`, or "".
+
+    A read from revision 0 or 1 asks for whatever is retained, so it gets no warning.
+    """
     first = max([reader.pruned.highest(*part) for part in parts], default=0)
-    if 1 < revision < first:
-        return f"changes before revision {first} may be missing: {_PRUNED}"
+    if REVISION_EMPTY < revision < first:
+        return f"changes before revision {first} may be missing: {_PRUNED_REASON}"
     return ""
 
 
 def skipped_warning(reader: EngineReader, seen: int) -> str:
-    """Return a warning if a client resumes after the revision `seen`, which a restore has skipped, or ""."""
-    if not max(reader.first_revision, 2) <= seen < reader.compact_revision:  # a restore compacts what it skips
+    """Return a warning if a client resumes after the revision `seen`, which a restore has skipped, or "".
+
+    A restore may raise the revision. The revisions that it skips are covered by its record, but have no events.
+    """
+    # A restore compacts the revisions that it skips.
+    if not max(reader.first_revision, REVISION_FIRST_CHANGE) <= seen < reader.compact_revision:
         return ""
     stored = _read_record(reader, seen)
     if stored is None:
@@ -200,13 +214,14 @@ def snapshot_warning(store: MvccStore, revision: int, time: int, user: str = "")
         return ""
 
     last = first_known(store)
-    reaches_snapshot_file = last >= max(revision, 2) and not time_of(store, last)
+    reaches_snapshot_file = last >= max(revision, REVISION_FIRST_CHANGE) and not time_of(store, last)
     if not reaches_snapshot_file:
         return ""
 
+    # If nothing has changed since the restore, use the time of the last entry.
     first_known_time = time_of(store, last + 1) or last_time(store)
     if 0 < first_known_time < time:
-        return ""
+        return ""  # the requested start is after the snapshot file
     return (
         f"changes up to revision {last} are left out, because they come from a snapshot file, which has no times "
         "or users; select them by revision alone"
@@ -216,9 +231,9 @@ def snapshot_warning(store: MvccStore, revision: int, time: int, user: str = "")
 def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
     """Return the error for pruned history. Pass `first` if these keys' history begins later than the store's."""
     first = max(first, reader.first_revision)
-    whose = "the history" if first == reader.first_revision else "the history of some of these keys"
-    made = _shown_time(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds
-    return KvError(Code.OUT_OF_RANGE, f"{whose} begins at revision {first}, made {made}: {what} has been pruned")
+    subject = "the history" if first == reader.first_revision else "the history of some of these keys"
+    made_at = _shown_time(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds
+    return KvError(Code.OUT_OF_RANGE, f"{subject} begins at revision {first}, made {made_at}: {what} has been pruned")
 
 
 def _shown_time(time: int) -> str:

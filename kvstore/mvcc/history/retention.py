@@ -4,6 +4,9 @@ The history's size is the bytes written between its first revision and the compa
 later. The size marks of live.py record how many bytes had been written by a revision. So space that RocksDB has not yet
 reclaimed never counts, and no events have to be read. If some keys are pruned further than others, these marks do not
 suffice, and size.py measures the history instead.
+
+A revision is *due* if the policy (a `HistoryBudget`) wants the history before it pruned. A `Horizon` has such a
+revision for each range of keys. `store.live.base_written` is the number of bytes written by the compact revision.
 """
 
 from bisect import bisect_left
@@ -14,14 +17,14 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.records import newest_at, time_of
 from kvstore.mvcc.live import NO_MARK, mark_at
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.store import REVISION_EMPTY, REVISION_FIRST_CHANGE, MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 
 # Pruning starts only when a limit is exceeded by the fraction 1/SLACK, so that it runs less often.
 SLACK: Final = 64
 SECOND_NS: Final = 1_000_000_000
 _DAY_SECONDS: Final = 86_400
-_FOR_EVER: Final = 2**64  # seconds
+_UNLIMITED_AGE_SECONDS: Final = 2**64
 
 
 def written_at(store: MvccStore, revision: int) -> int:
@@ -41,20 +44,21 @@ def history_bytes(store: MvccStore) -> int:
 
 def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
     """Return the revision before which history must be pruned, or 0. `now` is in nanoseconds since 1970."""
-    first = store.first_revision
-    due = first
+    history_start = store.first_revision
+    due = history_start
     if budget.HasField("bytes"):
         due = _due_by_size(store, budget.bytes)
     if budget.HasField("age_seconds"):
+        # The result applies to all keys, so only the longest age counts. `due_horizon` applies the shorter ones.
         prefix_ages = [rule.age_seconds for rule in budget.prefixes]
         longest_age = max([budget.age_seconds, *prefix_ages])
-        due = max(due, _due_by_age(store, longest_age, first, now))
-    return due if due > max(first, 1) else 0
+        due = max(due, _due_by_age(store, longest_age, history_start, now))
+    return due if due > max(history_start, REVISION_EMPTY) else 0
 
 
 def _due_by_size(store: MvccStore, limit: int) -> int:
     """Return the revision to prune to, so that the history has at most about `limit` bytes."""
-    if not limit:
+    if not limit:  # a limit of 0 retains no history
         return store.compact_revision
     if history_bytes(store) <= limit + limit // SLACK:
         return store.first_revision
@@ -63,12 +67,12 @@ def _due_by_size(store: MvccStore, limit: int) -> int:
 
 def first_with(store: MvccStore, written: int, last: int) -> int:
     """Return the first retained revision at which the total bytes written reach `written`, capped at `last`."""
-    first = store.first_revision
-    return first + bisect_left(range(first, last), written, key=partial(written_at, store))
+    history_start = store.first_revision
+    return history_start + bisect_left(range(history_start, last), written, key=partial(written_at, store))
 
 
 def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
-    """Return the oldest horizon at which slow subscriptions may hold pruning: `extra_bytes` of history before `due`."""
+    """Return the horizon that retains `extra_bytes` more than `due`. Slow subscriptions may delay pruning that far."""
     if not extra_bytes:
         return due
 
@@ -81,50 +85,52 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
     """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
-    most = 0
-    for _, due_at, first in due.beside(store.horizon):
-        overdue = written_at(store, due_at) - written_at(store, first)
-        most = max(most, overdue)
-    return most
+    most_overdue = 0
+    for _, due_at, history_start in due.beside(store.horizon):
+        overdue = written_at(store, due_at) - written_at(store, history_start)
+        most_overdue = max(most_overdue, overdue)
+    return most_overdue
 
 
 def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
     """Return the revision at which each key's history should begin, given the maximum age for its prefix."""
-    default_age = budget.age_seconds if budget.HasField("age_seconds") else _FOR_EVER
+    default_age = budget.age_seconds if budget.HasField("age_seconds") else _UNLIMITED_AGE_SECONDS
     prefix_ages = {rule.prefix: rule.age_seconds for rule in budget.prefixes}
-    ages = Horizon.of_prefixes({b"": default_age} | prefix_ages)  # holds ages in the place of revisions
+    # Here a Horizon maps each key to its maximum age, and not to a revision.
+    ages = Horizon.of_prefixes({b"": default_age} | prefix_ages)
 
-    @cache  # most steps have the same arguments
-    def due(age: int, first: int) -> int:
-        return _due_by_age(store, age, first, now)
+    @cache  # most ranges of keys have the same age and start
+    def due(age: int, history_start: int) -> int:
+        return _due_by_age(store, age, history_start, now)
 
-    return Horizon.of((key, due(age, first)) for key, age, first in ages.beside(store.horizon))
+    return Horizon.of((key, due(age, history_start)) for key, age, history_start in ages.beside(store.horizon))
 
 
-def _due_by_age(store: MvccStore, seconds: int, first: int, now: int) -> int:
-    """Return the revision to prune to, so that the history is at most `seconds` old. `first` is its current start."""
-    if store.compact_revision <= max(first, 1):
-        return first
+def _due_by_age(store: MvccStore, seconds: int, history_start: int, now: int) -> int:
+    """Return the revision to prune to, so that the history is at most `seconds` old."""
+    if store.compact_revision <= max(history_start, REVISION_EMPTY):
+        return history_start
     age = seconds * SECOND_NS
     cutoff = now - age
-    oldest_time = time_of(store, max(first, 2))
+    oldest_time = time_of(store, max(history_start, REVISION_FIRST_CHANGE))
     if oldest_time >= cutoff - age // SLACK:
-        return first
+        return history_start
 
-    newest = newest_at(store, cutoff)
-    if not time_of(store, newest):
+    newest_too_old = newest_at(store, cutoff)
+    if not time_of(store, newest_too_old):
         # Changes restored from a snapshot file have no time, so they are pruned only once a later change is too old.
-        return first
-    return max(first, min(newest, store.compact_revision))
+        return history_start
+    return max(history_start, min(newest_too_old, store.compact_revision))
 
 
 def daily_bytes(store: MvccStore, now: int) -> int:
     """Estimate the bytes written per day from the last day, or from a shorter time if the history is younger."""
     day_ago = now - _DAY_SECONDS * SECOND_NS
-    since = max(newest_at(store, day_ago), store.first_revision)
-    written = store.live.written - written_at(store, since)
+    start_revision = max(newest_at(store, day_ago), store.first_revision)
+    written = store.live.written - written_at(store, start_revision)
 
-    first_change = 2 if since == 1 else since  # revision 1 is the empty store, which has no time
-    began = max(day_ago, time_of(store, first_change))
-    seconds = (now - began) // SECOND_NS
+    # The empty store has no time.
+    first_change = REVISION_FIRST_CHANGE if start_revision == REVISION_EMPTY else start_revision
+    start_time = max(day_ago, time_of(store, first_change))
+    seconds = (now - start_time) // SECOND_NS
     return written * _DAY_SECONDS // max(seconds, 1)

@@ -3,6 +3,12 @@
 The size marks of live.py record what was written, not what pruning has left of it. So the revisions in which some keys
 are pruned are measured by reading their events. The sizes are cached in parts of consecutive revisions, and a part is
 read again only after more of it has been pruned.
+
+A *size mark* records how many bytes had been written by a revision, and there is one for every MARK_BYTES. A `Horizon`
+maps each key to the revision before which it is pruned. So the history has two sections:
+
+    lowest revision of the horizon ....... highest revision of the horizon ....... compact revision
+                 partly pruned: read from events             unpruned: taken from size marks
 """
 
 from collections.abc import AsyncGenerator
@@ -80,7 +86,7 @@ class HistorySize:
         budget = self._store.background_budget()
         changed_intervals = _changed_intervals(self._horizon, horizon)
         end = horizon.highest()
-        sentinel = _Part(end, end, 0)  # makes the loop read the revisions after the last cached part
+        sentinel = _Part(end, end, size=0)  # makes the loop read the revisions after the last cached part
 
         parts: list[_Part] = []
         measured_until = min(horizon.revisions)
@@ -104,13 +110,14 @@ class HistorySize:
         """Return the revision before which all keys must be pruned for the history to fit, or 0."""
         store = self._store
         excess = self.bytes - limit
-        if excess <= limit // SLACK:
+        if excess <= limit // SLACK:  # tolerate a small excess, so that pruning runs less often
             return 0
 
         for part in self._parts:
             excess -= part.size
             if excess <= 0:
                 return part.end
+        # Dropping all partly pruned revisions is not enough, so keep only the last `limit` bytes that were written.
         return first_with(store, store.live.base_written - limit, store.compact_revision)
 
 

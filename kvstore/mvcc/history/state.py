@@ -28,12 +28,12 @@ _STEP: Final = 16  # keys that are read in one step
 _POLL_SECONDS: Final = 0.05
 
 
-async def _known_view(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> ReadView:
+async def _view_with_revision(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> ReadView:
     """Return a view that has the state at this revision. Raises KvError if the revision is pruned.
 
     Waits while rows of `versions` that an earlier version of kvstore deleted are being rebuilt.
     """
-    while store.compacted_revision and revision < store.compact_revision:  # noqa: ASYNC110
+    while store.versions_missing_until and revision < store.compact_revision:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
     check_known(store, revision, (low, high))
     return store.view()
@@ -48,14 +48,14 @@ async def state_at(
         kvs, ended = await _first_kvs(store, low, high, revision)
         yield kvs
         if kvs:
-            low = key_of(kvs[-1]) + b"\0"
+            low = key_of(kvs[-1]) + b"\0"  # the next possible key
 
 
 async def _first_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> tuple[list[bytes], bool]:
     """Return the first KeyValues of [low, high), and whether the range ends with them."""
     kvs: list[bytes] = []
     size = 0
-    with await _known_view(store, low, high, revision) as view:
+    with await _view_with_revision(store, low, high, revision) as view:
         source = source_of(view, low, high, revision)
         budget = view.budget()
         is_partial = revision < view.pruned.highest(low, high)  # a topic's limits have pruned part of the range
@@ -85,10 +85,10 @@ async def differences(
     while True:
         keys, covered_until = await _changed_keys(store, low, high, old, new)
         while keys:
-            pairs = await _take_differences(await _known_view(store, low, high, old), keys, old, new)
+            pairs = await _take_differences(await _view_with_revision(store, low, high, old), keys, old, new)
             if pairs:
                 yield pairs
-        if covered_until == high or covered_until is None:
+        if covered_until == high or covered_until is None:  # this pass has reached the end of the range
             return
         low = covered_until
 
@@ -123,26 +123,29 @@ async def _changed_keys(
     That end is `high`, unless more than KEYS_MAX keys changed.
     """
     keys: list[bytes] = []
-    known: set[bytes] = set()
-    with await _known_view(store, low, high, old) as view:
+    key_set: set[bytes] = set()
+    with await _view_with_revision(store, low, high, old) as view:
         budget = view.background_budget()
         async for events in events_of(view, low, high, schema.event_from(old + 1), schema.event_from(new + 1)):
             # Insert key by key, because sorting fifty thousand keys at once would block the event loop.
             for _, event in events:
                 key = event_key(event)
-                if key in known or not contains(low, high, key):
+                if key in key_set or not contains(low, high, key):
                     continue
                 insort(keys, key)
-                known.add(key)
+                key_set.add(key)
                 if len(keys) > KEYS_MAX:
                     high = keys.pop()  # the next pass begins with this key
-                    known.remove(high)
+                    key_set.remove(high)
                 await budget.pause_if_spent()
     return keys, high
 
 
 def _comparable_value(kv: bytes | None) -> bytes | int | None:
-    """Return the value to compare in a diff. An erased value is unknown, so it differs from every other version."""
+    """Return what to compare in a diff: the value, or None for a key that does not exist.
+
+    An erased value is unknown. Its mod revision stands in for it, so that it differs from every other version.
+    """
     if kv is None:
         return None
     message = KeyValue.FromString(kv)

@@ -1,4 +1,9 @@
-"""Reads what the history knows about TTLs. ../ttls.py describes the rows and writes them."""
+"""Reads what the history knows about TTLs. ../ttls.py writes these rows.
+
+A put with a TTL has a TtlRecord, and so does the deletion of an expired key. A later change of the TTL creates no
+revision, so it is appended to the `changes` of the put's record. Once there are CHANGES_MAX of them, each new change
+pushes out the second oldest. The change after the dropped ones is flagged with `follows_gap`.
+"""
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
@@ -31,6 +36,7 @@ def event_fields(record: TtlRecord | None) -> bytes:
 def dated_changes(reader: EngineReader, record: TtlRecord) -> list[TtlChange]:
     """Convert the times of the record's changes from log time to cluster time, and return the changes."""
     for change in record.changes:
+        # The change was made after `change.revision`, so it gets the clock corrections of the next revision.
         change.time = date_of(read_corrections(reader), change.revision + 1, change.time)
     return list(record.changes)
 
@@ -42,7 +48,7 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
     if store.feature_level < schema.LEVEL_TASK_INDEX and len(record.changes) == CHANGES_MAX:
-        record.changes[1].follows_gap = True  # these levels do not mark gaps, so any full record may have one
+        record.changes[1].follows_gap = True  # older feature levels do not flag gaps, so any full record may have one
 
     for change in reversed(dated_changes(store, record)):
         if _was_made_by(change, revision, time):
@@ -50,6 +56,7 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
         if change.follows_gap and _was_made_by(record.changes[0], revision, time):
             return None  # the TTL may have been set by one of the changes that the record has dropped
 
+    # No change applies, so the TTL is that of the put, provided that TTLs were being recorded then.
     last_unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
     # TTLs are not recorded at LEVEL_WRITES, and do not exist below that level.
     if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= last_unrecorded:

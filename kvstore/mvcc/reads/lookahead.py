@@ -15,7 +15,7 @@ from kvstore.mvcc.store import Reader, ReadView
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 _KEYS_AHEAD: Final = 256
-_COST_MAX: Final = 32 * _KEYS_AHEAD  # so that the search for these keys does not cross any number of deleted ones
+_COST_MAX: Final = 32 * _KEYS_AHEAD  # in rows scanned; it bounds the search for these keys among deleted ones
 
 
 @final
@@ -28,7 +28,7 @@ class Lookahead:
         self._request = request
         self._source = source
         self._fetch_max = fetch_max
-        self._last_kv = b""  # the KeyValue that the range has read last
+        self._last_kv = b""  # the KeyValue that the range has read last; empty before the first step
         self._keys_read = 0  # how many keys the range has read
         self._keys_prefetched = 0  # how many of the range's keys have had their values prefetched
 
@@ -39,8 +39,9 @@ class Lookahead:
             self._last_kv = kvs[-1]
 
         view = self._reader
-        if not isinstance(view, ReadView):
+        if not isinstance(view, ReadView):  # a range within a write is not prefetched
             return
+        # Expect the next step to read as many keys as the last one.
         covers_next_step = self._keys_prefetched >= self._keys_read + max(len(kvs), 1)
         if not covers_next_step and view.cold.is_active():
             await self._prefetch(view, kvs)
@@ -55,9 +56,9 @@ class Lookahead:
         if self._last_kv:
             low = key_of(self._last_kv) + b"\0"
 
-        if self._source.reads_versions:
+        if self._source.reads_versions:  # a past revision, whose values are in events
             revision = self._request.revision
-            rows = await _event_rows(view, Versions(view, low, high, revision, revision), count)
+            rows = await _event_rows(view, Versions(view, low, high, oldest=revision, newest=revision), count)
         elif last_kvs and max(map(len, last_kvs)) < schema.LARGE_BYTES:
             return  # small values lie side by side, so the range's own iterator reads them efficiently
         else:

@@ -26,11 +26,13 @@ class Allowance:
         self._common_keys, self._common_size = common
         self._share_keys, self._share_size = share
         self._error = error
+        # This and `size` are what the current request may still examine.
         self.keys = self._common_keys + self._share_keys
         self.size = self._common_size + self._share_size
 
     def begin_request(self) -> None:
         """Give the next request a fresh share, and what earlier requests have left of the common pool."""
+        # The share is spent first, so the pool shrinks only if less than the pool is left. It is never negative.
         self._common_keys = max(0, min(self._common_keys, self.keys))
         self._common_size = max(0, min(self._common_size, self.size))
         self.keys = self._common_keys + self._share_keys
@@ -53,6 +55,7 @@ class Meter:
     def __init__(
         self, budget: ResponseBudget, allowance: Allowance | None = None, is_cancelled: Callable[[], bool] = bool
     ) -> None:
+        """Without `allowance`, only memory is limited. The default `is_cancelled`, `bool()`, is always False."""
         self._is_cancelled = is_cancelled
         self._memory = Reservation(budget)
         self._allowance = allowance
@@ -62,15 +65,18 @@ class Meter:
         return self._allowance is not None
 
     def examine(self, keys: int, size: int) -> None:
+        """Charge for keys and bytes that were read. Also raises KvError if the request was cancelled."""
         if self._is_cancelled():
             raise REQUEST_CANCELED.fresh()
         if self._allowance is not None:
             self._allowance.charge(keys, size)
 
     def keep(self, kvs: list[bytes]) -> None:
+        """Reserve memory for KeyValues that go into the response."""
         self._memory.add(_footprint(kvs))
 
     def discard(self, kvs: list[bytes]) -> None:
+        """Give back the memory that `keep` has reserved for these KeyValues."""
         self._memory.add(-_footprint(kvs))
 
     @property

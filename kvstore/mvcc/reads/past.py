@@ -1,8 +1,16 @@
 """The keys of a range at a past revision.
 
-There are two ways to read them. A scan of `versions` visits each key that the range has ever had. Rewinding reads the
-live keys, and undoes the changes since the revision, for which it must read all events since. A read scans `versions`,
-and spends as much on these events as it has wasted there. Once it has read them all, it rewinds the rest of its range.
+There are two ways to read them, and it is not known in advance which is cheaper:
+
+    _Versioned   scans `versions`, the index from each key to its changes. It visits every key that ever existed.
+    _Rewound     reads the live keys, and undoes the later changes. It needs all events since the revision (_Changes).
+
+So _AtRevision begins with _Versioned. Whatever that scan wastes on rows that it does not return, it also spends on
+reading the events. Once it has all events, it switches to _Rewound. Costs are counted in rows scanned.
+
+Each of the three is a `Source`, which works in short steps: `kvs` returns the next KeyValues, and `count` skips keys
+and counts them. A step sets `passed_over` to the number of rows that it read in vain, and sets `ended` if it is the
+last.
 """
 
 from bisect import bisect_left
@@ -24,6 +32,7 @@ _KEY_OVERHEAD_BYTES: Final = 128
 _EVENTS_MAX: Final = 256  # in one step
 _RESTORED_MAX: Final = 8  # past values in one step; each may come from the disk
 _SEEK_ROWS: Final = 32  # extra rows that the meter is charged for each step through `versions`
+_PLACEHOLDER: Final = b""  # takes the place of a past KeyValue that has not been read yet
 
 
 def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int, may_rewind: bool = True) -> Source:
@@ -48,8 +57,8 @@ class _Changes:
         self.high = high  # it is lowered to limit the memory
         self._scan = reader.scan(schema.event_from(revision + 1), schema.event_from(reader.latest_revision + 1))
         self.revision = revision
-        self.before: set[bytes] = set()  # the changed keys that existed at the revision
-        self.now: set[bytes] = set()  # the changed keys that are live
+        self.existed_then: set[bytes] = set()  # the changed keys that existed at the revision
+        self.exist_now: set[bytes] = set()  # the changed keys that are live
         self.size = 0  # the approximate memory of both sets
         self.cost = 0  # the cost of the events that were read (scans.py)
 
@@ -66,25 +75,26 @@ class _Changes:
         return self._scan.done
 
     def _drop_upper_half(self) -> None:
-        keys = sorted(self.before | self.now)
+        """Shorten the range to the lower half of its changed keys. The rest becomes a later part of the read."""
+        keys = sorted(self.existed_then | self.exist_now)
         del keys[(len(keys) + 1) // 2 :]
         self.high = keys[-1] + b"\0"
-        self.before.intersection_update(keys)
-        self.now.intersection_update(keys)
+        self.existed_then.intersection_update(keys)
+        self.exist_now.intersection_update(keys)
         self.size = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
 
     def _add(self, key: bytes, event: bytes) -> None:
-        is_first_change = key not in self.before and key not in self.now
+        is_first_change = key not in self.existed_then and key not in self.exist_now
         if is_first_change:
             self.size += len(key) + _KEY_OVERHEAD_BYTES
             if is_delete(event) or KeyValue.FromString(event_kv(event)).create_revision <= self.revision:
-                self.before.add(key)
+                self.existed_then.add(key)
 
         if not is_delete(event):
-            self.now.add(key)
+            self.exist_now.add(key)
             return
-        self.now.discard(key)
-        if key not in self.before:
+        self.exist_now.discard(key)
+        if key not in self.existed_then:  # created and deleted since the revision, so it is in neither set
             self.size -= len(key) + _KEY_OVERHEAD_BYTES
 
 
@@ -94,74 +104,76 @@ class _Rewound(Source):
 
     def __init__(self, reader: Reader, latest: Scan, low: bytes, changes: _Changes) -> None:
         self._reader = reader
-        self._low = low  # the keys before this one have been merged into `_ahead`
+        self._low = low  # the keys before this one have been merged into `_next_kvs`
         self._high = changes.high
         self._changes = changes
         self._scan = latest
         self._scan.narrow(*schema.latest_rows(low, changes.high))
-        self._changed = sorted([key for key in changes.before | changes.now if key >= low])
-        self._ahead: list[bytes] = []  # the next KeyValues; b"" stands for that of the next key in `_restored`
-        self._restored: list[bytes] = []
+        self._unmerged_keys = sorted([key for key in changes.existed_then | changes.exist_now if key >= low])
+        self._next_kvs: list[bytes] = []  # merged, but not yet returned
+        self._keys_to_restore: list[bytes] = []  # the key of each _PLACEHOLDER in `_next_kvs`, in order
         self._is_counting = False
 
     def _merge(self, count: int) -> None:
-        """Read the next live keys, and undo the changes among them. Past values may be large, so they wait."""
+        """Read the next live keys, and undo the changes among them. Past values may be large, and are read later."""
         rows = self._scan.rows(count)
         if rows:
             last_row, _ = rows[-1]
-            self._low = last_row[1:] + b"\0"
+            self._low = last_row.removeprefix(schema.LATEST) + b"\0"
 
-        due = len(self._changed) if self._scan.done else bisect_left(self._changed, self._low)
-        for key in self._changed[:due]:
+        changes_in_step = len(self._unmerged_keys) if self._scan.done else bisect_left(self._unmerged_keys, self._low)
+        for key in self._unmerged_keys[:changes_in_step]:
             row = schema.LATEST + key
-            at = bisect_left(rows, (row, b""))
-            is_live = at < len(rows) and rows[at][0] == row
+            position = bisect_left(rows, (row, _PLACEHOLDER))
+            is_live = position < len(rows) and rows[position][0] == row
             if is_live:
-                del rows[at]
+                del rows[position]
                 self.passed_over += 1
-            if key in self._changes.before:
-                rows.insert(at, (row, b""))
-                self._restored.append(key)
-        del self._changed[:due]
-        self._ahead = [kv for _, kv in rows]
+            if key in self._changes.existed_then:
+                rows.insert(position, (row, _PLACEHOLDER))
+                self._keys_to_restore.append(key)
+        del self._unmerged_keys[:changes_in_step]
+        self._next_kvs = [kv for _, kv in rows]
 
     def kvs(self, count: int) -> list[bytes]:
         assert not self._is_counting, "keys are counted last"
         self.passed_over = 0
-        if not self._ahead:
+        if not self._next_kvs:
             self._merge(count)
-        kvs = self._ahead[:count]
-        if self._restored:
+        kvs = self._next_kvs[:count]
+        if self._keys_to_restore:
             self._restore(kvs)
-        del self._ahead[: len(kvs)]
-        self.ended = self._scan.done and not self._ahead
-        return list(filter(None, kvs))  # a topic's limits may have pruned a past value
+        del self._next_kvs[: len(kvs)]
+        self.ended = self._scan.done and not self._next_kvs
+        # A placeholder is empty. One is left if a topic's limits have pruned the past value.
+        return list(filter(None, kvs))
 
     def _restore(self, kvs: list[bytes]) -> None:
         """Fill in the past values, and cut the list where they become too many for one step."""
         size = 0
-        gaps = [at for at, kv in enumerate(kvs) if not kv]
-        for restored, at in enumerate(gaps):
-            if size >= CHUNK_BYTES or restored == _RESTORED_MAX:
-                del kvs[at:]
+        placeholders = [position for position, kv in enumerate(kvs) if kv == _PLACEHOLDER]
+        for restored_count, position in enumerate(placeholders):
+            if size >= CHUNK_BYTES or restored_count == _RESTORED_MAX:
+                del kvs[position:]
                 break
-            kvs[at] = kv_at(self._reader, self._restored.pop(0), self._changes.revision) or b""
-            size += len(kvs[at])
+            kvs[position] = kv_at(self._reader, self._keys_to_restore.pop(0), self._changes.revision) or _PLACEHOLDER
+            size += len(kvs[position])
 
     def count(self, count: int) -> int:
         self.passed_over = 0
-        live = None if self._is_counting else self._reader.count_latest(self._low, self._high)
+        # The first step tries the store's cached count. Without one, the live keys are counted step by step.
+        live_count = None if self._is_counting else self._reader.count_latest(self._low, self._high)
         self._is_counting = True
-        if live is None:
-            live = len(self._scan.keys(count))
+        if live_count is None:
+            live_count = len(self._scan.keys(count))
             if not self._scan.done:
-                return live
+                return live_count
 
         # The last step corrects the count for the changes that were not merged.
         self.ended = True
-        changed_now = len(self._changes.now.intersection(self._changed))
-        changed_before = len(self._changes.before.intersection(self._changed))
-        return live - changed_now + changed_before + len(self._ahead)
+        changed_now = len(self._changes.exist_now.intersection(self._unmerged_keys))
+        changed_before = len(self._changes.existed_then.intersection(self._unmerged_keys))
+        return live_count - changed_now + changed_before + len(self._next_kvs)
 
 
 @final
@@ -170,7 +182,7 @@ class _Versioned(Source):
 
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._reader = reader
-        self._versions = Versions(reader, low, high, revision, revision)
+        self._versions = Versions(reader, low, high, oldest=revision, newest=revision)
         self._live: list[Version] = []  # versions that were found but not yet returned
         self._returned = 0
         self.reads_versions = True
@@ -188,7 +200,8 @@ class _Versioned(Source):
             self._live = [version for version in versions if not version.is_deletion]
             self.passed_over = len(versions) + _SEEK_ROWS
 
-    def _pass(self, count: int) -> None:
+    def _consume(self, count: int) -> None:
+        """Move past the first `count` versions that were found."""
         if count:
             self.low = schema.version_user_key(self._live[count - 1].prefix) + b"\0"
         del self._live[:count]
@@ -204,65 +217,75 @@ class _Versioned(Source):
             kvs.append(stored_kv(self._reader, version.revision, version.sub))
             size += len(kvs[-1])
         self._returned += len(kvs)
-        self._pass(len(kvs))
+        self._consume(len(kvs))
         return kvs
 
     def count(self, count: int) -> int:
         self._fill()
-        passed = len(self._live)
-        self._pass(passed)
-        return passed
+        counted = len(self._live)
+        self._consume(counted)
+        return counted
 
 
 @final
 class _AtRevision(Source):
     """The keys at a revision. They come from `versions` until all changes since are read, and are then rewound."""
 
+    # `_begin_part` sets these for each part of the range. There are several parts if very many keys have changed.
+    _latest: Scan  # the live keys, for _Rewound
+    _changes: _Changes
+    _versioned: _Versioned
+    _source: Source  # `_versioned` at first, and then a _Rewound
+
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._reader = reader
         self._high = high
         self._revision = revision
-        self._begin(low)
+        self._begin_part(low)
 
-    def _begin(self, low: bytes) -> None:
+    def _begin_part(self, low: bytes) -> None:
         # Open all scans now. After the next write, a view has only an iterator without bounds.
         self._latest = self._reader.scan(*schema.latest_rows(low, self._high))
         self._changes = _Changes(self._reader, low, self._high, self._revision)
         self._versioned = _Versioned(self._reader, low, self._high, self._revision)
-        self._source: Source = self._versioned
+        self._source = self._versioned
         self.reads_versions = True
-        self._read_changes()
+        self._read_changes_if_due()
 
-    def _read_changes(self) -> bool:
-        """Read some changes if it is their turn, and return whether it was."""
+    def _read_changes_if_due(self) -> bool:
+        """Spend this step on events if the scan of `versions` has wasted enough. Returns whether it was spent so.
+
+        After the last event, this switches to rewinding.
+        """
         if not self.reads_versions:
             return False
 
         changes = self._changes
-        allowed = HEAD_START + self._versioned.wasted
-        least_cost = self._reader.latest_revision - changes.revision
-        if allowed <= max(changes.cost, least_cost):
+        allowed_cost = HEAD_START + self._versioned.wasted
+        least_total_cost = self._reader.latest_revision - changes.revision  # one event for each revision
+        if allowed_cost <= max(changes.cost, least_total_cost):
             return False
 
-        if changes.read(min(allowed - changes.cost, _EVENTS_MAX)):
+        has_all_changes = changes.read(min(allowed_cost - changes.cost, _EVENTS_MAX))
+        if has_all_changes:
             self._source = _Rewound(self._reader, self._latest, self._versioned.low, changes)
             self.reads_versions = False
         self.passed_over = 0
         return True
 
     def kvs(self, count: int) -> list[bytes]:
-        if self._read_changes():
+        if self._read_changes_if_due():
             return []
         kvs = self._source.kvs(count)
         self._note_step()
         return kvs
 
     def count(self, count: int) -> int:
-        if self._read_changes():
+        if self._read_changes_if_due():
             return 0
-        passed = self._source.count(count)
+        counted = self._source.count(count)
         self._note_step()
-        return passed
+        return counted
 
     def _note_step(self) -> None:
         """Take over the result of the source's last step, and begin the next part of the range if this one is done."""
@@ -270,8 +293,8 @@ class _AtRevision(Source):
         if not self._source.ended:
             return
         part_end = self._changes.high
-        is_last_part = self.reads_versions or part_end == self._high
+        is_last_part = self.reads_versions or part_end == self._high  # _Versioned reads to the end of the whole range
         if is_last_part or part_end is None:
             self.ended = True
         else:
-            self._begin(max(part_end, self._versioned.low))
+            self._begin_part(max(part_end, self._versioned.low))  # _Versioned may have got beyond this part

@@ -6,6 +6,10 @@ has to count the rest, but without reading the values.
 
 `range_point` for one key and `range_small` for a few keys return at once. `range_` does everything else, in slices, on
 a view.
+
+In a request, a `revision` of 0 means the newest, a `limit` of 0 means no limit, and an empty `range_end` means one key.
+A `Source` yields the keys in short steps. A `Meter` limits the keys examined and the memory of the response. A `Budget`
+is a time slice: once it is spent, the work pauses so that the event loop can run.
 """
 
 from typing import Final, final
@@ -28,8 +32,9 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 _CHUNK: Final = 256
 # The size of one part of a response. Small parts let the allocator reuse the memory of already encoded KeyValues.
 _PART_BYTES: Final = 64 << 10
-_PRUNE_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
+_TRIM_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
 SMALL_ROWS: Final = 128  # the most keys that `range_small` returns
+_FETCH_ALL: Final = 0  # as a `fetch_max`, it reads every key of the range
 
 
 @final
@@ -57,7 +62,7 @@ def range_point(store: Reader, key: bytes) -> RangeResult:
     """One key at the newest revision, without options."""
     kv = store.get_unexpired(key)
     if kv is None:
-        return RangeResult([], 0, False)
+        return RangeResult([], 0, False)  # kvs, count, more; keywords would slow down this hot path
     return RangeResult([kv], 1, False)
 
 
@@ -72,7 +77,7 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     if result is None:
         return None
     if request.count_only:
-        return RangeResult([], result.count, False)
+        return RangeResult([], result.count, more=False)
     if request.keys_only:
         result.kvs = [without_value(kv) for kv in result.kvs]
     return result
@@ -80,6 +85,7 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
 
 def _small_interval(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     low, high = _interval(request)
+    # The keys of a revoked lease and expired keys may still have rows, which only `range_` filters out.
     may_have_stale_rows = store.may_hide(low, high) or store.count_expired(low, high) != 0
     if may_have_stale_rows:
         return None
@@ -87,7 +93,7 @@ def _small_interval(store: MvccStore, request: RangeRequest) -> RangeResult | No
     if request.count_only:
         count = store.count_latest(low, high)
         if count is not None:
-            return RangeResult([], count, False)
+            return RangeResult([], count, more=False)
     return _small_page(store, low, high, request.limit)
 
 
@@ -102,11 +108,11 @@ def _small_page(store: MvccStore, low: bytes, high: bytes | None, limit: int) ->
         if len(kvs) != limit:
             return None  # the page is not complete
         count = limit + len(scan.keys(SMALL_ROWS))
-    if not scan.done:
+    if not scan.done:  # too many keys to count here, so only a cached count will do
         count = store.count_latest(low, high)
     if count is None:
         return None
-    return RangeResult(kvs, count, len(kvs) < count)
+    return RangeResult(kvs, count, more=len(kvs) < count)
 
 
 def _interval(request: RangeRequest) -> tuple[bytes, bytes | None]:
@@ -119,18 +125,19 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     check_revision(reader, request.revision)
     budget = reader.budget()
     fetch_max = _fetch_max(request)
-    leaves_keys_unread = request.count_only or fetch_max > 0
-    source, count = await _open(reader, request, leaves_keys_unread, meter, budget)
+    leaves_keys_unread = request.count_only or fetch_max != _FETCH_ALL
+    source, count = await _open_source(reader, request, leaves_keys_unread, meter, budget)
 
     kvs, keys_read = await _read_kvs(reader, request, source, fetch_max, meter, budget)
     if count is None:
         unread = await count_rest(source, meter, budget)
         count = keys_read + unread
     else:
-        # Charge for the unread keys too. Apply has no cached count and must scan them, and the cost should match.
-        meter.examine(max(0, count - keys_read), 0)
+        # Charge for the unread keys too. The same range within a write has no cached count and must scan them, and both
+        # should cost the same.
+        meter.examine(max(0, count - keys_read), size=0)
 
-    has_next_page = fetch_max > 0 and len(kvs) == fetch_max
+    has_next_page = fetch_max != _FETCH_ALL and len(kvs) == fetch_max
     if needs_sort(request):
         kvs = await sorted_kvs(kvs, request, budget)
     elif has_next_page and not isinstance(source, Unexpired):
@@ -147,12 +154,12 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
 
 
 def _fetch_max(request: RangeRequest) -> int:
-    """Return how many keys must be read, or 0 for all. One key beyond the limit shows whether there are more."""
+    """Return how many keys must be read, or _FETCH_ALL. One key beyond the limit shows that there are more."""
     if request.limit <= 0 or has_filters(request):
-        return 0
+        return _FETCH_ALL
     # As in etcd (rangeLimit), if a sort target is given without a sort order, the limit is applied before sorting.
     if request.sort_order != RangeRequest.NONE and needs_sort(request):
-        return 0
+        return _FETCH_ALL
     return request.limit + 1
 
 
@@ -166,11 +173,11 @@ async def _read_kvs(
 
     cost_per_key = 2 if needs_sort(request) else 1
     keys_read = 0
-    unpruned_bytes = 0
+    bytes_since_trim = 0
     lookahead = Lookahead(reader, request, source, fetch_max)
-    await lookahead.advance([])
+    await lookahead.advance([])  # prefetches the values of the first step
     while not source.ended:
-        missing = fetch_max - len(kvs) if fetch_max else _CHUNK
+        missing = _CHUNK if fetch_max == _FETCH_ALL else fetch_max - len(kvs)
         if missing <= 0:
             break
         chunk = source.kvs(min(missing, _CHUNK))
@@ -184,13 +191,13 @@ async def _read_kvs(
         meter.keep(chunk)
         kvs += chunk
 
-        unpruned_bytes += size
+        bytes_since_trim += size
         is_far_beyond_limit = request.limit > 0 and len(kvs) > 2 * (request.limit + 1)
-        if is_far_beyond_limit and unpruned_bytes > _PRUNE_BYTES:
+        if is_far_beyond_limit and bytes_since_trim > _TRIM_BYTES:
             meter.discard(kvs)
-            kvs = await sorted_kvs(kvs, request, budget)
+            kvs = await sorted_kvs(kvs, request, budget)  # keeps only the first `limit` + 1
             meter.keep(kvs)
-            unpruned_bytes = 0
+            bytes_since_trim = 0
         await budget.pause_if_spent()
     return kvs, keys_read
 
@@ -210,7 +217,7 @@ def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: i
         revision = request.revision if request.revision > 0 else reader.latest_revision
         _, high = _interval(request)
         left = count - request.limit
-        reader.page_counts.add(PageEnd(revision, high, key_of(kvs[-2]), key_of(kvs[-1]), left))
+        reader.page_counts.add(PageEnd(revision, high, last_key=key_of(kvs[-2]), next_key=key_of(kvs[-1]), left=left))
 
 
 async def count_keys(store: MvccStore) -> int:
@@ -226,14 +233,14 @@ async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> 
     parts: list[bytes] = []
     kvs: list[bytes] = []
     size = 0
-    result.kvs.reverse()
+    result.kvs.reverse()  # so that popping takes them in order, and frees them as the parts are encoded
     while result.kvs:
         kv = result.kvs.pop()
         kvs.append(kv)
         size += len(kv)
         if size >= _PART_BYTES:
-            parts.append(range_response(header, kvs, 0, False))
-            header = b""
+            parts.append(range_response(header, kvs, count=0, more=False))  # encodes neither field
+            header = b""  # only the first part has the header
             kvs = []
             size = 0
             await budget.pause_if_spent()
@@ -245,48 +252,52 @@ async def count_rest(source: Source, meter: Meter, budget: Budget) -> int:
     """Count the keys that the source has not returned yet."""
     count = 0
     while not source.ended:
-        passed = source.count(_CHUNK)
-        count += passed
-        meter.examine(passed + source.passed_over, source.counted_bytes)
+        counted = source.count(_CHUNK)
+        count += counted
+        meter.examine(counted + source.passed_over, source.counted_bytes)
         await budget.pause_if_spent()
     return count
 
 
-async def _open(
+async def _open_source(
     reader: Reader, request: RangeRequest, leaves_keys_unread: bool, meter: Meter, budget: Budget
 ) -> tuple[Source, int | None]:
     """Return a Source for the range's keys, and the total count if it is known without reading them."""
     low, high = _interval(request)
-    as_in_apply = meter.has_allowance  # the dry run of a txn must be charged what apply will be
-    source = source_of(reader, low, high, request.revision, may_rewind=not as_in_apply)
-    expired = 0 if request.revision > 0 else reader.count_expired(low, high)
+    # A txn's range must be charged the same in its dry run as when it is applied, so both read it in the same way.
+    needs_fixed_cost = meter.has_allowance
+    source = source_of(reader, low, high, request.revision, may_rewind=not needs_fixed_cost)
+    # Expired keys that are not deleted yet are left out, unless the request names a revision. None: number unknown.
+    expired_count = 0 if request.revision > 0 else reader.count_expired(low, high)
 
     count: int | None = None
-    if isinstance(source, Latest) and expired is not None:
-        needs_last_keys = _needs_only_last_keys(request) and not as_in_apply
+    if isinstance(source, Latest) and expired_count is not None:
+        needs_last_keys = _needs_only_last_keys(request) and not needs_fixed_cost
         needs_count = leaves_keys_unread or needs_last_keys
-        stored = reader.count_latest(low, high)
-        if stored is None and needs_count:
-            stored = await _count_and_cache(reader, request, budget)
-        if stored is not None:
-            count = stored - expired
+        stored_count = reader.count_latest(low, high)  # None unless the count is cached
+        if stored_count is None and needs_count:
+            stored_count = await _count_and_cache(reader, request, budget)
+        if stored_count is not None:
+            count = stored_count - expired_count
             if needs_last_keys:
-                start = await _start_of_last(reader, low, high, request.limit + 1 + expired, budget)
+                # Read only the end of the range: the page, one key beyond it, and any expired keys among these.
+                start = await _start_of_last_keys(reader, low, high, request.limit + 1 + expired_count, budget)
                 source = Latest(reader, start, high)
     elif isinstance(reader, ReadView):
-        count = reader.page_counts.count(request.revision, low, high)
+        count = reader.page_counts.count(request.revision, low, high)  # known if this continues a listing
 
-    if expired != 0:  # None means that the number is unknown
+    if expired_count != 0:  # None means that the number is unknown
         source = Unexpired(source, reader)
     return source, count
 
 
 def _needs_only_last_keys(request: RangeRequest) -> bool:
+    """Whether the request asks for a page in descending key order, which lies at the end of the range."""
     is_reversed = request.sort_order == RangeRequest.DESCEND and request.sort_target == RangeRequest.KEY
     return is_reversed and request.limit > 0 and not has_filters(request)
 
 
-async def _start_of_last(reader: Reader, low: bytes, high: bytes | None, count: int, budget: Budget) -> bytes:
+async def _start_of_last_keys(reader: Reader, low: bytes, high: bytes | None, count: int, budget: Budget) -> bytes:
     """Return a key from which on [low, high) has at least `count` live keys, or all of its keys."""
     if not isinstance(reader, ReadView) or reader.may_hide(low, high):
         return low
@@ -314,7 +325,7 @@ async def _count_and_cache(reader: Reader, request: RangeRequest, budget: Budget
             count += len(rows)
             await budget.pause_if_spent()
     finally:
-        counts.end(count if scan.done else 0)
+        counts.end(count if scan.done else 0)  # 0 says that the scan was abandoned
     return count
 
 

@@ -78,8 +78,8 @@ class _Listing:
         self._request = request
         self._bytes_max = bytes_max
         self._skips_expired = skips_expired or request.revision <= 0
-        self._newest = store.current_revision
-        self._revision = request.revision if request.revision > 0 else self._newest
+        self._store_revision = store.current_revision  # reported with every chunk
+        self._read_revision = request.revision if request.revision > 0 else self._store_revision
         self._low, self._high = range_bounds(request.key, request.range_end)  # the keys that are not read yet
         self._keys_read = 0
 
@@ -88,6 +88,7 @@ class _Listing:
         while True:
             chunk = await self._next_chunk(keys_max)
             size = sum(map(len, chunk.kvs))
+            # Small responses are exempt from the memory limit.
             if size > SMALL_BYTES and not self._store.responses.has_room(size):
                 raise self._store.responses.refusal(size)
             yield chunk
@@ -109,14 +110,17 @@ class _Listing:
                 beyond_limit = await count_rest(source, unmetered(), view.budget())
 
         if source.ended and all_fitted:
-            return RangeChunk(kvs, self._newest, last=True, count=self._keys_read + beyond_limit, more=beyond_limit > 0)
+            return RangeChunk(
+                kvs, self._store_revision, last=True, count=self._keys_read + beyond_limit, more=beyond_limit > 0
+            )
         if kvs:
             self._low = key_of(kvs[-1]) + b"\0"
-        return RangeChunk(kvs, self._newest, last=False)
+        return RangeChunk(kvs, self._store_revision, last=False)
 
     def _open(self, view: Reader) -> Source:
-        check_revision(view, self._revision)
-        source = source_of(view, self._low, self._high, self._revision)
+        check_revision(view, self._read_revision)
+        source = source_of(view, self._low, self._high, self._read_revision)
+        # `count_expired` is None if the number is unknown, and then the keys must be checked too.
         if self._skips_expired and view.count_expired(self._low, self._high) != 0:
             return Unexpired(source, view)
         return source
@@ -130,19 +134,19 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
         size = meter.size
     del view  # the view would keep a database open after a snapshot has replaced it
 
-    chunks = split_by_size(whole.kvs, bytes_max)[::-1]
+    chunks = split_by_size(whole.kvs, bytes_max)[::-1]  # reversed, so that `pop` takes them in order
     whole.kvs.clear()
-    backlog = Backlog(store.responses, chunks.clear)
+    backlog = Backlog(store.responses, chunks.clear)  # the memory budget calls `chunks.clear` to drop the unsent chunks
     backlog.add(size)
     try:
         while len(chunks) > 1:
-            yield RangeChunk(chunks.pop(), newest, False)
+            yield RangeChunk(chunks.pop(), newest, last=False)
     finally:
         backlog.close()
 
-    if not chunks:
+    if not chunks:  # they were dropped while the client was reading
         raise STREAM_DROPPED.fresh()
-    yield RangeChunk(chunks.pop(), newest, True, whole.count, whole.more)
+    yield RangeChunk(chunks.pop(), newest, last=True, count=whole.count, more=whole.more)
 
 
 async def _read(

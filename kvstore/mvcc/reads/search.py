@@ -5,7 +5,12 @@ revisions. The index (the rows of `versions`) costs a few rows for each key that
 known in advance. So a search reads the log, and spends as much on the index as it has wasted on other keys. Once
 it has visited all keys, it uses the index alone. It thus costs at most about twice as much as the better way.
 
-A *position* is an event's revision and sub-revision as one number.
+A *position* is an event's revision and sub-revision as one number, of 8 + 4 bytes. Both kinds of rows end in it:
+
+    events     "e" POSITION                 -> the encoded event
+    versions   PREFIX INVERTED-POSITION     PREFIX identifies the key, whose newest version comes first
+
+Costs are counted in rows scanned, and a seek costs SEEK_COST.
 """
 
 from heapq import heappop, heappush
@@ -20,7 +25,7 @@ from kvstore.mvcc.store import EngineReader
 StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-revision), and the encoded event
 
 HEAP_BYTES_MAX: Final = 1 << 20  # beyond this, an index covers only the nearer half of its events
-ROWS_MIN: Final = 8
+ROWS_MIN: Final = 8  # this and ROWS_MAX bound the rows that one step scans
 ROWS_MAX: Final = 256
 _ENTRY_BYTES: Final = 100  # the memory of an entry in an index's heap
 _SEARCH_BYTES: Final = 1000  # the memory of a search without an index
@@ -28,15 +33,18 @@ _FETCHED_MAX: Final = 16  # events that are looked up in one step
 _FETCHED_BYTES_MAX: Final = 256 << 10
 _POSITION_BYTES: Final = schema.POSITION_BYTES
 _SUB_BITS: Final = 32
-_POSITIONS: Final = (schema.REVISION_MAX + 1) << _SUB_BITS
+_POSITION_END: Final = (schema.REVISION_MAX + 1) << _SUB_BITS  # greater than every position
+_NO_REFILL: Final = b""  # in place of a prefix in the heap: popping this entry reads no further versions
 
 
 def _position_of(bound: bytes) -> int:
     """Return the first position whose row of `events` is not before `bound`."""
-    position = int.from_bytes(bound[1 : 1 + _POSITION_BYTES].ljust(_POSITION_BYTES, b"\0"), "big")
-    if len(bound) > 1 + _POSITION_BYTES:
+    encoded = bound[len(schema.EVENT) :]
+    padded = encoded[:_POSITION_BYTES].ljust(_POSITION_BYTES, b"\0")  # a bound may name only a revision
+    position = int.from_bytes(padded, "big")
+    if len(encoded) > _POSITION_BYTES:  # a longer bound sorts after the row that it begins with
         position += 1
-    return min(position, _POSITIONS)
+    return min(position, _POSITION_END)
 
 
 def _event_row(position: int) -> bytes:
@@ -44,12 +52,12 @@ def _event_row(position: int) -> bytes:
 
 
 def _version_position(row: bytes) -> int:
-    return _POSITIONS - 1 - int.from_bytes(row[-_POSITION_BYTES:], "big")
+    return _POSITION_END - 1 - int.from_bytes(row[-_POSITION_BYTES:], "big")
 
 
 def _versions_before(prefix: bytes, position: int) -> bytes:
     """Return the row at which a key's versions before `position` begin."""
-    return prefix + (_POSITIONS - position).to_bytes(_POSITION_BYTES, "big")
+    return prefix + (_POSITION_END - position).to_bytes(_POSITION_BYTES, "big")
 
 
 @final
@@ -67,14 +75,14 @@ class _Span:
     def before(self, position: int) -> "_Span":
         """Return the part that is read before `position`."""
         if self.backwards:
-            return _Span(max(self.first, position + 1), self.end, True)
-        return _Span(self.first, min(self.end, position), False)
+            return _Span(max(self.first, position + 1), self.end, backwards=True)
+        return _Span(self.first, min(self.end, position), backwards=False)
 
     def after(self, position: int) -> "_Span":
         """Return the part that is read after `position`."""
         if self.backwards:
-            return _Span(self.first, min(self.end, position), True)
-        return _Span(max(self.first, position + 1), self.end, False)
+            return _Span(self.first, min(self.end, position), backwards=True)
+        return _Span(max(self.first, position + 1), self.end, backwards=False)
 
     @property
     def last(self) -> int:
@@ -88,15 +96,15 @@ class _Index:
     def __init__(self, low: bytes, high: bytes | None, span: _Span) -> None:
         self._next_row, self._end_row = schema.version_rows(low, high)
         self.span = span
-        self.is_ready = False
+        self.is_ready = False  # whether all keys have been visited
         self._step_rows = ROWS_MIN
-        # Each entry is (position, prefix), with the position negated if the search runs backwards. If the prefix is
-        # not empty, it names a key whose next versions must be read when the entry is popped.
+        # Each entry is (position, prefix), with the position negated if the search runs backwards. Unless the prefix is
+        # _NO_REFILL, it names a key whose next versions must be read when the entry is popped.
         self._heap: list[tuple[int, bytes]] = []
         self.heap_bytes = 0
 
     def visit_keys(self, reader: EngineReader) -> int:
-        """Find the first versions of the next keys, and return the cost."""
+        """Scan the next keys, push their versions within the span onto the heap, and return the cost."""
         scan = reader.scan(self._next_row, self._end_row)
         rows = scan.keys(self._step_rows)
         cost = SEEK_COST + len(rows)
@@ -104,26 +112,28 @@ class _Index:
 
         if not scan.done:
             # The last key may have any number of further versions, so seek to the ones that are needed.
-            prefix = rows[-1][:-_POSITION_BYTES]
-            newest = rows.pop()
-            while rows and rows[-1].startswith(prefix):
-                newest = rows.pop()
-            if _version_position(newest) >= self.span.first:
-                self._read_key(reader, prefix, self.span, 1)
+            last_prefix = rows[-1][:-_POSITION_BYTES]
+            newest_of_last_key = rows.pop()
+            while rows and rows[-1].startswith(last_prefix):
+                newest_of_last_key = rows.pop()
+            if _version_position(newest_of_last_key) >= self.span.first:
+                self._push_versions_of_key(reader, last_prefix, self.span, count=1)
                 cost += SEEK_COST
-            self._next_row = schema.version_end(prefix)
-            keys = len({row[:-_POSITION_BYTES] for row in rows})
-            self._step_rows = min(ROWS_MIN * (keys + 1), ROWS_MAX)
+            self._next_row = schema.version_end(last_prefix)
+            # Take longer steps where keys have few versions, since fewer of the scanned rows are then discarded.
+            complete_keys = len({row[:-_POSITION_BYTES] for row in rows})
+            self._step_rows = min(ROWS_MIN * (complete_keys + 1), ROWS_MAX)
 
         for row in rows:
             position = _version_position(row)
             if self.span.has(position):
-                self._push(position, b"")
+                self._push(position, _NO_REFILL)
         if self.heap_bytes > HEAP_BYTES_MAX and len(self._heap) > 1:
             self._drop_farther_half()
         return cost
 
-    def _read_key(self, reader: EngineReader, prefix: bytes, span: _Span, count: int) -> None:
+    def _push_versions_of_key(self, reader: EngineReader, prefix: bytes, span: _Span, count: int) -> None:
+        """Push a key's next `count` versions within `span`. If it may have more, the last entry carries its prefix."""
         low = _versions_before(prefix, span.end)
         high = _versions_before(prefix, span.first)
         # A key's newest version is stored first.
@@ -131,7 +141,7 @@ class _Index:
         rows = scan.keys(count)
         for row in rows:
             has_more = not scan.done and row == rows[-1]
-            self._push(_version_position(row), prefix if has_more else b"")
+            self._push(_version_position(row), prefix if has_more else _NO_REFILL)
 
     def _push(self, position: int, prefix: bytes) -> None:
         order = -position if self.span.backwards else position
@@ -139,6 +149,7 @@ class _Index:
         self.heap_bytes += _ENTRY_BYTES + len(prefix)
 
     def _drop_farther_half(self) -> None:
+        """Save memory by shortening the span. The search covers the rest after this index is used up."""
         self._heap.sort()
         half = len(self._heap) // 2
         first_dropped, _ = self._heap[half]
@@ -147,20 +158,22 @@ class _Index:
         self.heap_bytes = sum([_ENTRY_BYTES + len(prefix) for _, prefix in self._heap])
 
     def put_back(self, positions: list[int]) -> None:
-        self.span = _Span(positions[0], self.span.end, False)
+        """Move a forward index back, so that `pop` returns these positions again."""
+        self.span = _Span(positions[0], self.span.end, backwards=False)
         if self.is_ready:  # otherwise the positions came from the log, and none has left the heap
             for position in positions:
-                self._push(position, b"")
+                self._push(position, _NO_REFILL)
 
     def pop(self, reader: EngineReader) -> int | None:
-        """Return the next position, or None at the end. It may be one that `span` has left behind."""
+        """Remove and return the next position, or None at the end. The search may have passed it already in the log."""
         if not self._heap:
             return None
         order, prefix = heappop(self._heap)
         self.heap_bytes -= _ENTRY_BYTES + len(prefix)
-        if prefix:
-            self._read_key(reader, prefix, self.span.after(abs(order)), ROWS_MIN)
-        return abs(order)
+        position = abs(order)
+        if prefix != _NO_REFILL:
+            self._push_versions_of_key(reader, prefix, self.span.after(position), ROWS_MIN)
+        return position
 
 
 @final
@@ -173,10 +186,11 @@ class EventSearch:
     def __init__(self, low: bytes, high: bytes | None, first: bytes, end: bytes, backwards: bool = False) -> None:
         self._low = low
         self._high = high
-        self._common = _common_part(low, high)
+        self._common_prefix = _common_part(low, high)
         self._span = _Span(_position_of(first), _position_of(end), backwards)
         self._index: _Index | None = None
-        self._wasted = 0  # what the log has cost more than a ready index would have, less what the index has cost
+        # The cost that may be spent on building the index. It grows by what the log wastes on other keys.
+        self._index_credit = 0
         self._step_rows = min(4 * ROWS_MIN, ROWS_MAX)
 
     @property
@@ -202,7 +216,7 @@ class EventSearch:
     def put_back(self, events: list[StoredEvent]) -> None:
         """Make a forward search return the last events of its last step again."""
         positions = [_position_of(row) for row, _ in events]
-        self._span = _Span(positions[0], self._span.end, False)
+        self._span = _Span(positions[0], self._span.end, backwards=False)
         if self._index is not None:
             self._index.put_back(positions)
 
@@ -213,14 +227,15 @@ class EventSearch:
             return self._read_log(reader)
         if self._index is not None and self._index.is_ready:
             return self._fetch(reader, self._index)
-        if self._wasted <= 0:
+        if self._index_credit <= 0:
             return self._read_log(reader)
         if self._index is None:
             self._index = _Index(self._low, self._high, self._span)
-        self._wasted -= self._index.visit_keys(reader)
+        self._index_credit -= self._index.visit_keys(reader)
         return []
 
     def _read_log(self, reader: EngineReader) -> list[StoredEvent]:
+        """Return the range's events among the next rows of the log, and credit the index with the wasted cost."""
         first = _event_row(self._span.first)
         end = _event_row(self._span.end)
         scan = reader.scan_back(first, end) if self._span.backwards else reader.scan(first, end)
@@ -232,14 +247,15 @@ class EventSearch:
             last_row, _ = rows[-1]
             self._advance_past(_position_of(last_row))
 
-        covers_all_keys = self._low <= b"\0" and self._high is None
+        covers_all_keys = self._low <= b"\0" and self._high is None  # 00 is the lowest key, since keys are never empty
         if covers_all_keys:
             return rows
         events: list[StoredEvent] = []
         for row, event in rows:
-            if self._common in event and contains(self._low, self._high, event_key(event)):
+            if self._common_prefix in event and contains(self._low, self._high, event_key(event)):
                 events.append((row, event))
-        self._wasted += cost_of(rows) - cost_of(events) - SEEK_COST * len(events)
+        # A ready index would have read only the matching events, with one seek for each.
+        self._index_credit += cost_of(rows) - cost_of(events) - SEEK_COST * len(events)
         return events
 
     def _fetch(self, reader: EngineReader, index: _Index) -> list[StoredEvent]:
@@ -250,7 +266,7 @@ class EventSearch:
             position = index.pop(reader)
             if position is None and events:
                 break  # keep the index, since these events may be put back
-            if position is None:
+            if position is None:  # the index is used up, though it may have covered only a part of the search
                 self._advance_past(index.span.last)
                 self._index = None
                 break
@@ -278,7 +294,7 @@ class EventSearch:
 
 def _common_part(low: bytes, high: bytes | None) -> bytes:
     """Return a substring common to all keys of [low, high). Events without it can be skipped without parsing."""
-    is_prefix = low.strip(b"\xff") and high == schema.after(low)
+    is_prefix = low.strip(b"\xff") and high == schema.after(low)  # `after` is undefined for a key of only ff bytes
     is_single_key = high == low + b"\0"
     if is_prefix or is_single_key:
         return low

@@ -76,6 +76,7 @@ async def _merge_runs(runs: list[list[_Item]], count: int, descending: bool, bud
 
 
 def _drain(run: list[_Item]) -> Iterator[_Item]:
+    """Yield the items in order, and remove each from the list."""
     run.reverse()
     while run:
         yield run.pop()

@@ -21,7 +21,10 @@ class Source(ABC):
 
     @abstractmethod
     def count(self, count: int) -> int:
-        """Skip about `count` rows, and return a number. Once the source has ended, these add up to the keys skipped."""
+        """Skip about `count` rows, and return this step's contribution to the number of keys skipped.
+
+        Only the sum over all steps is exact, because the last step may correct the earlier ones.
+        """
 
 
 @final
@@ -37,7 +40,7 @@ class Latest(Source):
         return [kv for _, kv in rows]
 
     def count(self, count: int) -> int:
-        if self._scan.is_unfiltered:
+        if self._scan.is_unfiltered:  # every stored row is a live key, so no value has to be read
             skipped = self._scan.count(count)
         else:
             kvs = self.kvs(count)
@@ -54,11 +57,11 @@ class Unexpired(Source):
     def __init__(self, source: Source, reader: Reader) -> None:
         self._source = source
         self._reader = reader
-        self._until = reader.expired_until()
+        self._expired_until = reader.expired_until()
 
     def kvs(self, count: int) -> list[bytes]:
         stored = self._source.kvs(count)
-        kvs = [kv for kv in stored if self._reader.deadline_of(key_of(kv), kv) > self._until]
+        kvs = [kv for kv in stored if self._reader.deadline_of(key_of(kv), kv) > self._expired_until]
         self.ended = self._source.ended
         self.passed_over = self._source.passed_over + len(stored) - len(kvs)
         return kvs

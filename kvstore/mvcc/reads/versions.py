@@ -2,6 +2,9 @@
 
 A key can have any number of old versions. The scan seeks past them, so its cost depends on the keys and changes that it
 returns, not on the length of their history.
+
+A row is the key's *prefix*, followed by the inverted revision and sub-revision of one change. So the rows of a key are
+adjacent, and its newest change comes first.
 """
 
 from typing import Final, final
@@ -12,6 +15,7 @@ from kvstore.mvcc.store import Reader
 
 _ROWS_MIN: Final = 8
 _ROWS_MAX: Final = 256
+_NO_PREFIX: Final = b"\xff"  # no row of `versions` begins with this
 
 
 @final
@@ -40,9 +44,9 @@ class Versions:
         self._scan = reader.scan(schema.version_from(low, newest), end)
         self._oldest = oldest
         self._newest = newest
-        self._settled = b"\xff"  # row prefix of the last completed key; that key's older versions are skipped
+        self._finished_prefix = _NO_PREFIX  # the last key that is complete; its older versions are skipped
         self._step_rows = _ROWS_MIN
-        self.cost = 0
+        self.cost = 0  # the rows scanned so far, plus SEEK_COST for each step
 
     @property
     def done(self) -> bool:
@@ -54,19 +58,19 @@ class Versions:
         self.cost += SEEK_COST + len(rows)
 
         versions: list[Version] = []
-        settled = self._settled
+        finished_prefix = self._finished_prefix
         oldest = self._oldest
         newest = self._newest
-        for row, mark in rows:
-            if row.startswith(settled):
+        for row, change_kind in rows:
+            if row.startswith(finished_prefix):
                 continue
             prefix, revision, sub = schema.split_version(row)
             if revision > newest:
                 continue
             if revision <= oldest:
-                settled = prefix
-            versions.append(Version(row, prefix, revision, sub, mark == schema.TOMBSTONE))
-        self._settled = settled
+                finished_prefix = prefix
+            versions.append(Version(row, prefix, revision, sub, change_kind == schema.TOMBSTONE))
+        self._finished_prefix = finished_prefix
 
         if rows:
             last_row, _ = rows[-1]
@@ -78,7 +82,8 @@ class Versions:
     def _skip_unneeded(self, last_row: bytes) -> None:
         """Seek past the versions of the last row's key that are too old or too new."""
         prefix, revision, _ = schema.split_version(last_row)
-        if prefix == self._settled:
+        if prefix == self._finished_prefix:
             self._scan.skip_to(schema.version_end(prefix))
         elif revision > self._newest:
+            # Go to the key's first version at or before the revision `_newest`.
             self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - self._newest))

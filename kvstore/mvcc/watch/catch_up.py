@@ -1,4 +1,9 @@
-"""Supplies missed events to unsynced watchers: recent events from memory, and older ones from the store."""
+"""Supplies missed events to unsynced watchers: recent events from memory, and older ones from the store.
+
+A watcher is *unsynced* while it is behind the store. It catches up in *slices*: runs of whole revisions with about
+`catch_up_bytes` of events. A slice is a list of (revision, encoded events), and comes with the last revision that was
+searched for it, which need not have a matching event.
+"""
 
 from bisect import bisect_left
 from operator import attrgetter
@@ -28,7 +33,7 @@ class Position(Protocol):
 
     next_revision: int
     removed: bool
-    variant: int
+    variant: int  # the bits of the options that affect how its events are encoded, such as PREV_KV
 
     @property
     def bounds(self) -> tuple[bytes, bytes | None]: ...
@@ -47,7 +52,7 @@ class RecentEvents:
         self._recent_events = 0
 
     def add(self, item: RevisionEvents) -> None:
-        if item.stored:
+        if item.stored:  # a big delete, whose events are only in the store
             self.clear(item.revision)
             return
         self._recent.append(item)
@@ -55,6 +60,7 @@ class RecentEvents:
         self._recent_events += len(item.events)
 
     def trim(self) -> None:
+        """Drop the oldest revisions until the buffer is within its limits."""
         limits = self._limits
         dropped = 0
         while self._recent_bytes > limits.recent_bytes_max or self._recent_events > limits.recent_events_max:
@@ -82,7 +88,7 @@ class RecentEvents:
             if not matching:
                 continue
             if item.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
-                matching = [AppliedEvent(event.key, event.event, event.is_delete, None) for event in matching]
+                matching = [AppliedEvent(event.key, event.event, event.is_delete, prev=None) for event in matching]
             events = wire.encode_events(self._store, item.revision, matching, watcher.variant)
             if not events:
                 continue
@@ -132,6 +138,7 @@ class StoredEvents:
     async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Like RecentEvents.read. Slices are cached, so many clients that reconnect together cause only one read."""
         store = self._store
+        # A compaction removes previous values and an erasure removes values, so either outdates the cached slices.
         cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased)
         cached = self._slices.get(cache_key)
         if cached is not None:
@@ -158,15 +165,16 @@ class StoredEvents:
         prev_bytes = 0
 
         for item in revisions:
-            events: list[bytes] = []
+            events: list[bytes] = []  # filled by the loop below
             encoded.append((item.revision, events))
             for at in range(0, len(item.events), step):
                 chunk = item.events[at : at + step]
                 if watcher.variant & PREV_KV:
-                    chunk = [self._with_prev(chunk[0], item.revision)]
-                    if chunk[0].prev is not None:
-                        meter.keep([chunk[0].prev])
-                        prev_bytes += len(chunk[0].prev)
+                    event = self._with_prev(item.events[at], item.revision)
+                    chunk = [event]
+                    if event.prev is not None:
+                        meter.keep([event.prev])
+                        prev_bytes += len(event.prev)
                 events += wire.encode_events(self._store, item.revision, chunk, watcher.variant)
                 await budget.pause_if_spent()
             if prev_bytes >= self._limits.catch_up_bytes:
@@ -184,25 +192,28 @@ class StoredEvents:
         budget = view.budget()
 
         while not search.done:
+            # A search without an index reads the events of all keys, so it stops after `catch_up_revisions`, however
+            # few of them matched.
             is_between_revisions = not revisions or revisions[-1].revision < search.first_revision
             has_scanned_enough = search.first_revision >= slice_end and not search.uses_index
             if is_between_revisions and has_scanned_enough:
                 self._keep_search(watcher, search)
                 break
 
-            # Prefer the store, whose iterators have bounds and so cross no tombstones of other ranges.
-            is_intact = self._store.engine is view.engine and self._store.pruned is view.pruned
-            events = search.step(self._store if is_intact else view)
+            # The store's iterators have bounds, and so cross no tombstones of other ranges. Use the view only if a
+            # snapshot or pruning has changed the store's history meanwhile.
+            store_has_same_events = self._store.engine is view.engine and self._store.pruned is view.pruned
+            events = search.step(self._store if store_has_same_events else view)
             for at, (row, event) in enumerate(events):
                 event_revision, _ = schema.split_event(row)
                 if not revisions or revisions[-1].revision != event_revision:
                     if size >= self._limits.catch_up_bytes:
-                        search.put_back(events[at:])
+                        search.put_back(events[at:])  # the slice is full, so the next one begins with these events
                         self._keep_search(watcher, search)
                         return revisions, event_revision - 1
                     revisions.append(RevisionEvents(event_revision, []))
                 meter.keep([event])
-                revisions[-1].events.append(AppliedEvent(event_key(event), event, is_delete(event), None))
+                revisions[-1].events.append(AppliedEvent(event_key(event), event, is_delete(event), prev=None))
                 size += len(event)
             await budget.pause_if_spent()
         return revisions, search.first_revision - 1

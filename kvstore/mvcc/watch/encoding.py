@@ -23,13 +23,14 @@ PREV_KV: Final = 4
 FRAGMENT: Final = 8
 TTLS: Final = 16
 
+# Encoded fields. The first byte of each is its tag: the field's number times 8, plus its wire type.
 CREATED: Final = b"\x18\x01"
 CANCELED: Final = b"\x20\x01"
 INVALID_ID: Final = b"\x10\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"  # watch_id -1
 
 _EVENTS_TAG: Final = b"\x5a"
 _PREV_KV_TAG: Final = b"\x1a"
-_FRAGMENT: Final = b"\x38\x01"
+_FRAGMENT_FIELD: Final = b"\x38\x01"
 _ENVELOPE_BYTES: Final = 96  # an upper bound for the size of the header, the watch id and the fragment flag
 
 Header = Callable[[int], bytes]  # revision -> the encoded field 1
@@ -55,7 +56,7 @@ def id_field(watch_id: int) -> bytes:
     """Encode the field watch_id. It is empty for 0, the default value of proto3."""
     if watch_id == 0:
         return b""
-    return b"\x10" + varint(watch_id & 0xFFFF_FFFF_FFFF_FFFF)
+    return b"\x10" + varint(watch_id & 0xFFFF_FFFF_FFFF_FFFF)  # protobuf encodes a negative id as unsigned
 
 
 def compact_revision_field(revision: int) -> bytes:
@@ -88,7 +89,7 @@ def encode_events(store: MvccStore, revision: int, events: list[AppliedEvent], v
 def _with_prev(event: bytes, prev: bytes) -> bytes:
     """Encode an event with its prev_kv as a field. A single join copies each of the two values only once."""
     prev_size = varint(len(prev))
-    size = varint(len(event) + 1 + len(prev_size) + len(prev))
+    size = varint(len(event) + 1 + len(prev_size) + len(prev))  # 1 for _PREV_KV_TAG
     return b"".join((_EVENTS_TAG, size, event, _PREV_KV_TAG, prev_size, prev))
 
 
@@ -133,6 +134,6 @@ def _fragments(events: list[bytes], bytes_max: int, header: bytes) -> list[bytes
     """One revision in several responses, all but the last marked as fragments. An event is never split."""
     pieces = split_by_size(events, bytes_max)
     last = pieces.pop()
-    responses = [header + b"".join(piece) + _FRAGMENT for piece in pieces]
+    responses = [header + b"".join(piece) + _FRAGMENT_FIELD for piece in pieces]
     responses.append(header + b"".join(last))
     return responses

@@ -10,7 +10,7 @@
 
 A watcher is synced if it has every event up to `hub.revision`. Only then does it get events from `notify`.
 `next_revision` records its position, so it loses or repeats no event when it becomes synced or unsynced. A slow client
-only delays itself; apply never waits.
+only delays itself; apply never waits. To *cut* a watcher is to make it unsynced.
 
 After a snapshot has replaced the state (`reload`), the revisions in between were never applied here. Watchers that lack
 them become unsynced and read them from the store. Nobody gets an event twice, and no revision goes back (etcd#15271).
@@ -44,6 +44,8 @@ DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 TOO_MANY: Final = "etcdserver: too many watches on the stream"
 NO_MEMORY: Final = "kvstore: too many watches on this member: they use half of --max-response-memory-bytes"
+_LOWEST_KEY: Final = b"\0"  # stands in for an empty key in a request
+_UNSCHEDULED: Final = 0.0  # as the time of a progress report, it makes the next tick choose the real time
 
 
 class WatchSink(Protocol):
@@ -83,11 +85,12 @@ class Watcher:
         self.stream = stream
         self.watch_id = watch_id
         self.id_field = wire.id_field(watch_id)  # the encoded id; the rest of a response is shared with others
-        self.key = request.key or b"\0"
+        self.key = request.key or _LOWEST_KEY
         self.range_end = request.range_end
-        # The first revision that the watcher still needs. It has all earlier events, or did not request them.
+        # The first revision that the watcher still needs. It has all earlier events, or did not request them. A request
+        # without a start revision watches from now on.
         self.next_revision = request.start_revision or stream.hub.store.current_revision + 1
-        self.variant = wire.variant_of(request)
+        self.variant = wire.variant_of(request)  # the options that affect how events are encoded, as bits
         self.progress_notify = request.progress_notify
         # If set, a compaction cancels the watcher only if the watcher would miss an event.
         self.compaction_progress = request.compaction_progress or request.resumed
@@ -127,10 +130,10 @@ class WatchHub:
         self._stored = StoredEvents(store, limits)
         self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # the total over all watchers
-        self._deliveries = 0
+        self._batch_deliveries = 0  # responses queued by the current `notify`, which may send only `deliveries_max`
         self._unflushed_bytes = 0  # large responses that are not yet in a stream or in the memory budget
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
-        self._next_progress = 0.0  # the earliest `next_progress` of all streams
+        self._next_progress = _UNSCHEDULED  # the earliest `next_progress` of all streams
         self._reported_compaction = store.compact_revision
         store.on_swap.append(self.reload)
 
@@ -145,7 +148,7 @@ class WatchHub:
     def open_stream(self, sink: WatchSink) -> "WatchStream":
         stream = WatchStream(self, sink)
         self.streams.add(stream)
-        self._next_progress = 0.0
+        self._next_progress = _UNSCHEDULED
         return stream
 
     # Live events
@@ -160,20 +163,20 @@ class WatchHub:
             self.reload()
             return
 
-        live: list[RevisionEvents] = []
-        self._deliveries = 0
+        unsent: list[RevisionEvents] = []
+        self._batch_deliveries = 0
         for item in batch:
             assert item.revision > self.revision, f"revision {item.revision} after {self.revision}"
-            if item.stored:
-                self._fan_out(live)
-                live = []
+            if item.stored:  # a big delete, whose events must be read from the store
+                self._fan_out(unsent)
+                unsent = []
                 self._cut_all(item.revision, item.revision)
             else:
-                live.append(item)
+                unsent.append(item)
             self.revision = item.revision
             self._recent.add(item)
         self._recent.trim()
-        self._fan_out(live)
+        self._fan_out(unsent)
 
     def _fan_out(self, batch: list[RevisionEvents]) -> None:
         """Send the events to the synced watchers of their keys."""
@@ -186,22 +189,26 @@ class WatchHub:
                         revisions.append(RevisionEvents(item.revision, []))
                     revisions[-1].events.append(event)
 
-        touched: dict[WatchStream, None] = {}
+        streams_to_flush: dict[WatchStream, None] = {}
         for group, revisions in by_group.items():
-            self._fan_out_group(group, revisions, touched)
-        for stream in touched:
+            self._fan_out_group(group, revisions, streams_to_flush)
+        for stream in streams_to_flush:
             stream.flush()
         self._unflushed_bytes = 0
 
     def _fan_out_group(
-        self, group: Group[Watcher], batch: list[RevisionEvents], touched: "dict[WatchStream, None]"
+        self, group: Group[Watcher], batch: list[RevisionEvents], streams_to_flush: "dict[WatchStream, None]"
     ) -> None:
+        """Queue the events for the watchers of one key range, and add their streams to `streams_to_flush`.
+
+        A watcher that cannot take them now becomes unsynced.
+        """
         shared: dict[int, tuple[list[bytes], int]] = {}  # the responses and their number of events, by variant
         first = batch[0].revision
         for watcher in list(group.watchers):
-            if watcher.next_revision > first:
-                rest = [item for item in batch if item.revision >= watcher.next_revision]
-                encoded = wire.encode_revisions(self.store, rest, watcher.variant)
+            if watcher.next_revision > first:  # it starts later, so it cannot share the others' responses
+                requested = [item for item in batch if item.revision >= watcher.next_revision]
+                encoded = wire.encode_revisions(self.store, requested, watcher.variant)
                 responses, count = self._responses(encoded, watcher.variant)
             elif watcher.variant in shared:
                 responses, count = shared[watcher.variant]
@@ -212,18 +219,18 @@ class WatchHub:
             if not responses:
                 continue  # its filters exclude all of these events
 
-            is_held_back = watcher.stream.is_over_budget or self._deliveries >= self.limits.deliveries_max
+            is_held_back = watcher.stream.is_over_budget or self._batch_deliveries >= self.limits.deliveries_max
             if is_held_back or not self._reserve(responses):
                 self._cut(watcher, max(first, watcher.next_revision))
                 continue
-            self._deliveries += len(responses)
+            self._batch_deliveries += len(responses)
             self.sent_events += count
-            touched[watcher.stream] = None
+            streams_to_flush[watcher.stream] = None
             watcher.stream.queue(watcher, responses)
 
     def _reserve(self, responses: list[bytes]) -> bool:
         """Reserve memory for the responses if they are large. Returns False if there is no room."""
-        size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
+        size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))  # one response is the usual case
         if size > SMALL_BYTES:
             if not self.store.responses.has_room(self._unflushed_bytes + size):
                 return False
@@ -308,6 +315,7 @@ class WatchHub:
         return any(watcher.stream.takes_more for watcher in self._unsynced)
 
     async def _catch_up(self, watcher: Watcher) -> None:
+        """Send an unsynced watcher its next slice of events. If that fails, postpone or cancel the watcher."""
         # Compacted events are still stored, but cancel a compacted watch anyway, as etcd does. Otherwise, a client that
         # lists keys and then watches could see events that are older than its list.
         compacted = self.store.compact_revision
@@ -336,7 +344,10 @@ class WatchHub:
             self._deliver(watcher, encoded, last_revision, compacted)
 
     def _deliver(self, watcher: Watcher, encoded: list[wire.Encoded], last_revision: int, compacted: int) -> None:
-        """Send a slice of events up to `last_revision`. `compacted` is the compact revision at the time of the read."""
+        """Send a slice of events up to `last_revision`. `compacted` is the compact revision at the time of the read.
+
+        The watcher becomes synced if it now lacks nothing. It is cancelled if the slice has a compacted event.
+        """
         is_behind_compaction = watcher.next_revision < compacted
         if is_behind_compaction and any(events for revision, events in encoded if revision < compacted):
             watcher.stream.cancel_compacted(watcher)
@@ -362,7 +373,8 @@ class WatchHub:
         """Whether the watcher survives a compaction. It must have opted in, and its keys' history must be complete."""
         if not watcher.compaction_progress:
             return False
-        # A restore marks a revision as compacted that it has skipped, so that every watcher starts again.
+        # Check the compact revision as well as the watcher's position. A restore that raises the revision compacts up
+        # to a revision that it has skipped, and no watcher may pass that one.
         revisions = (watcher.next_revision - 1, self.store.compact_revision)
         return all(is_complete_after(self.store, revision, watcher.bounds) for revision in revisions)
 
@@ -378,10 +390,10 @@ class WatchHub:
 
     def tick(self, now: float) -> None:
         """Send the progress reports that are due, and resume streams that wait for memory. `now` is in seconds."""
-        needed = 0
+        promised_bytes = 0
         for stream, size in list(self.starved.items()):
-            if self.store.responses.has_room(needed + size):
-                needed += size
+            if self.store.responses.has_room(promised_bytes + size):
+                promised_bytes += size
                 del self.starved[stream]
         if self._unsynced:
             self.wake()
@@ -395,11 +407,11 @@ class WatchHub:
             return
         for stream in list(self.streams):
             if now >= stream.next_progress:
-                first_time = stream.next_progress == 0.0
+                is_new_stream = stream.next_progress == _UNSCHEDULED
                 stream.next_progress = now + self.limits.progress_seconds
-                if not first_time and not stream.is_over_budget:
+                if not is_new_stream and not stream.is_over_budget:
                     stream.notify_progress()
-        self._next_progress = min([stream.next_progress for stream in self.streams], default=0.0)
+        self._next_progress = min([stream.next_progress for stream in self.streams], default=_UNSCHEDULED)
 
 
 @final
@@ -410,7 +422,7 @@ class WatchStream:
         self.hub = hub
         self.watchers: dict[int, Watcher] = {}
         self.unsynced_count = 0
-        self.next_progress = 0.0  # when the next periodic report is due; the first tick sets it
+        self.next_progress = _UNSCHEDULED  # when the next periodic report is due; the first tick sets it
         self._sink = sink
         self._next_id = 0
         self._outbox: list[bytes] = []
@@ -418,6 +430,7 @@ class WatchStream:
 
     @property
     def is_over_budget(self) -> bool:
+        """Whether too much is queued for the client. While the member is short of memory, any backlog is too much."""
         queued = self._sink.queued_bytes
         if queued and self.hub.store.responses.is_tight:
             return True
@@ -425,12 +438,13 @@ class WatchStream:
 
     @property
     def takes_more(self) -> bool:
+        """Whether the queue has drained enough for the stream's unsynced watchers to catch up."""
         if self in self.hub.starved or self.is_over_budget:
             return False
         return self._sink.queued_bytes + self._outbox_bytes <= self.hub.limits.stream_bytes_resume
 
     def queue(self, watcher: Watcher, responses: list[bytes]) -> None:
-        """Add responses for one watcher, without its id. `flush` sends them."""
+        """Append the watcher's id to each response, and queue the responses until `flush`."""
         watcher.had_events = True
         if watcher.id_field:
             responses = [response + watcher.id_field for response in responses]
@@ -458,10 +472,11 @@ class WatchStream:
             self._sink.send([header + wire.INVALID_ID + refusal])
             return
 
-        watcher = Watcher(self, request.watch_id or self._free_id(), request)
+        watcher = Watcher(self, request.watch_id or self._allocate_id(), request)  # id 0 lets the server choose
         self._sink.send([header + watcher.id_field + wire.CREATED])
         self.watchers[watcher.watch_id] = watcher
         self.hub.admit(watcher)
+        # For a resumed watch, `_catch_up` decides instead, by whether it has really missed an event.
         if watcher.next_revision < self.hub.store.compact_revision and not request.resumed:
             self.cancel_compacted(watcher)
 
@@ -470,8 +485,8 @@ class WatchStream:
             return COMPACTED.message
         if forbidden:
             return forbidden
-        first_key = request.key or b"\0"
-        has_end = request.range_end not in (b"", b"\0")
+        first_key = request.key or _LOWEST_KEY
+        has_end = request.range_end not in (b"", b"\0")  # these mean a single key, and all keys from `key` on
         if has_end and first_key >= request.range_end:
             return EMPTY_RANGE
         if request.watch_id and request.watch_id in self.watchers:
@@ -482,11 +497,12 @@ class WatchStream:
         is_full = needed_bytes > self.hub.store.responses.limit // 2
         return NO_MEMORY if is_full else None
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         while self._next_id in self.watchers:
             self._next_id += 1
+        watch_id = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return watch_id
 
     def cancel(self, watch_id: int, reason: str = "") -> None:
         """Cancel a watch and send `canceled`. As in etcd, an unknown id gets no response."""
@@ -503,6 +519,7 @@ class WatchStream:
         del self.watchers[watcher.watch_id]
         self.hub.remove(watcher)
         compacted = wire.compact_revision_field(self.hub.store.compact_revision)
+        # The header has revision 0, so it promises no events.
         self._sink.send([self.hub.header(0) + watcher.id_field + wire.CANCELED + compacted])
 
     def progress(self) -> None:
@@ -512,6 +529,7 @@ class WatchStream:
         revision for that watcher's position (etcd#20221).
         """
         if not self.unsynced_count and not any(watcher.is_ahead for watcher in self.watchers.values()):
+            # The watch id -1 addresses all watchers of the stream.
             self._sink.send([self.hub.header(self.hub.revision) + wire.INVALID_ID])
 
     def notify_progress(self) -> None:

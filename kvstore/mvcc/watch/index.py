@@ -38,12 +38,13 @@ def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
 @final
 class WatchIndex(Generic[W]):
     def __init__(self) -> None:
-        self._exact: dict[bytes, Group[W]] = {}
+        self._exact: dict[bytes, Group[W]] = {}  # the watchers of single keys
         self._prefixes: dict[int, dict[bytes, Group[W]]] = {}  # by the length of the prefix, then by the prefix
         self._others: dict[tuple[bytes, bytes | None], Group[W]] = {}
 
     def add(self, low: bytes, high: bytes | None, watcher: W) -> None:
-        if high == low + b"\0":
+        is_single_key = high == low + b"\0"
+        if is_single_key:
             group = self._exact.setdefault(low, Group(low, high))
         elif (prefix := prefix_of(low, high)) is not None:
             same_length = self._prefixes.setdefault(len(prefix), {})
@@ -53,7 +54,8 @@ class WatchIndex(Generic[W]):
         group.watchers[watcher] = None
 
     def remove(self, low: bytes, high: bytes | None, watcher: W) -> None:
-        if high == low + b"\0":
+        is_single_key = high == low + b"\0"
+        if is_single_key:
             _remove(self._exact, low, watcher)
         elif (prefix := prefix_of(low, high)) is not None:
             _remove(self._prefixes[len(prefix)], prefix, watcher)

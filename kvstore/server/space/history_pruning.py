@@ -52,7 +52,7 @@ class HistoryPruner:
         self._size: HistorySize | None = None
         self._logged_holder = ""  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
-        if compacted := replica.store.compacted_revision:
+        if compacted := replica.store.versions_missing_until:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
 
     @property
@@ -108,7 +108,7 @@ class HistoryPruner:
     async def prune(self, policy: HistoryBudget) -> None:
         """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError."""
         store = self._replica.store
-        if store.compacted_revision:
+        if store.versions_missing_until:
             return  # what an earlier version compacted is still being indexed, so the history's size is unknown
 
         # The messages that topics have dropped go first, or they would push other changes out of the history.
@@ -204,7 +204,7 @@ class HistoryPruner:
         Returns 0 if the history has a limit or does not grow.
         """
         has_limit = self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
-        if has_limit or self._replica.store.compacted_revision:
+        if has_limit or self._replica.store.versions_missing_until:
             return 0
         bytes_per_day = daily_bytes(self._replica.store, self.now())
         if bytes_per_day <= 0:

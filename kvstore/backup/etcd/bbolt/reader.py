@@ -5,6 +5,10 @@ overlap. The keys of a bucket must ascend, and only a root page may be empty. Th
 twice, and that a cycle of pages is soon detected. Only one page is in memory at a time.
 
 The file is not mapped into memory, because a process is killed if its mapped file becomes shorter.
+
+bbolt is etcd's database. A *bucket* is a named B+ tree, and the root tree maps the names to the buckets. Pages 0 and 1
+are *meta* pages, which point to the root tree. Any other page of a tree has a header, then fixed-size *elements*, and
+then the keys and values to which these point. A large page continues in `overflow` further pages.
 """
 
 import os
@@ -20,7 +24,7 @@ from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE,
 
 Row = tuple[bytes, bytes]
 
-PAGE_SIZES: Final = [1 << bits for bits in range(9, 18)]
+PAGE_SIZES: Final = [1 << bits for bits in range(9, 18)]  # 512 bytes to 128 KiB
 SPAN_BYTES_MAX: Final = 256 << 20  # the largest multi-page node; far larger than any value that etcd accepts
 DEPTH_MAX: Final = 32
 _META_BYTES: Final = PAGE.size + fmt.META.size + fmt.CHECKSUM.size
@@ -87,7 +91,8 @@ class BboltReader:
         if value is None:
             return
         root, _ = fmt.BUCKET.unpack_from(value)
-        leaves = self._inline(bucket, value) if root == 0 else self._leaves(root)
+        is_inline = root == 0
+        leaves = self._inline_leaves(bucket, value) if is_inline else self._leaves(root)
         for elements in leaves:
             for flags, key, _ in elements:
                 if flags:
@@ -102,7 +107,7 @@ class BboltReader:
         for offset in (0, *PAGE_SIZES):
             with suppress(BboltError):
                 meta = self._meta_at(offset)
-                if offset in {0, meta.page_size}:
+                if offset in {0, meta.page_size}:  # a meta page is valid only as page 0 or page 1
                     metas.append(meta)
         if not metas:
             raise BboltError("no valid meta page: this is not a bbolt file, or its beginning is corrupt")
@@ -144,56 +149,56 @@ class BboltReader:
             raise BboltError(f"the file ends within the page at byte {offset}")
         return data
 
-    def _page(self, id_: int) -> _Page:
+    def _page(self, page_id: int) -> _Page:
         size = self._meta.page_size
-        if not 2 <= id_ < self._meta.pages:
-            raise BboltError(f"a tree refers to page {id_} of {self._meta.pages}")
-        data = self._pread(id_ * size, size)
+        if not 2 <= page_id < self._meta.pages:
+            raise BboltError(f"a tree refers to page {page_id} of {self._meta.pages}")
+        data = self._pread(page_id * size, size)
         stored_id, kind, count, overflow = PAGE.unpack_from(data)
-        if stored_id != id_:
-            raise BboltError(f"page {id_} has the number {stored_id}")
+        if stored_id != page_id:
+            raise BboltError(f"page {page_id} has the number {stored_id}")
         if overflow:
             span = (1 + overflow) * size
-            if id_ + overflow >= self._meta.pages or span > SPAN_BYTES_MAX:
-                raise BboltError(f"page {id_} claims to overflow into {overflow} more")
-            data += self._pread((id_ + 1) * size, span - size)
-        return _Page(id_, kind, count, data)
+            if page_id + overflow >= self._meta.pages or span > SPAN_BYTES_MAX:
+                raise BboltError(f"page {page_id} claims to overflow into {overflow} more")
+            data += self._pread((page_id + 1) * size, span - size)
+        return _Page(page_id, kind, count, data)
 
     def _leaves(self, root: int) -> Iterator[list[tuple[int, bytes, bytes]]]:
         """The elements of each leaf of a tree, as (flags, key, value). No list is empty."""
-        last = b""
+        last_key = b""
         waiting = [(root, 0)]  # a stack of the pages that are still to be read, with their depths
         while waiting:
-            id_, depth = waiting.pop()
+            page_id, depth = waiting.pop()
             if depth > DEPTH_MAX:
-                raise BboltError(f"page {id_} is more than {DEPTH_MAX} levels deep")
-            page = self._page(id_)
+                raise BboltError(f"page {page_id} is more than {DEPTH_MAX} levels deep")
+            page = self._page(page_id)
             if page.kind == PageKind.BRANCH:
                 waiting += [(child, depth + 1) for child in reversed(self._children(page))]
                 continue
             if page.kind != PageKind.LEAF:
-                raise BboltError(f"page {id_} is neither a branch nor a leaf: its flags are {page.kind:#x}")
+                raise BboltError(f"page {page_id} is neither a branch nor a leaf: its flags are {page.kind:#x}")
             if page.count:
-                elements = _leaf(page, last)
-                _, last, _ = elements[-1]
+                elements = _parse_leaf(page, last_key)
+                _, last_key, _ = elements[-1]
                 yield elements
-            elif depth:
-                raise BboltError(f"page {id_} is empty")
+            elif depth:  # only the root may be empty
+                raise BboltError(f"page {page_id} is empty")
 
     def _children(self, page: _Page) -> list[int]:
         if not page.count:
             raise BboltError(f"page {page.id} is empty")
         children: list[int] = []
-        last = b""
-        for at, (pos, key_size, child) in _heads(page, BRANCH_ELEMENT):
-            key = _slice(page, at + pos, key_size)
-            if children and key <= last:
+        last_key = b""
+        for element_offset, (key_distance, key_size, child) in _elements(page, BRANCH_ELEMENT):
+            key = _checked_bytes(page, element_offset + key_distance, key_size)
+            if children and key <= last_key:
                 raise BboltError(f"the keys of page {page.id} do not ascend")
-            last = key
+            last_key = key
             children.append(child)
         return children
 
-    def _inline(self, bucket: bytes, value: bytes) -> Iterator[list[tuple[int, bytes, bytes]]]:
+    def _inline_leaves(self, bucket: bytes, value: bytes) -> Iterator[list[tuple[int, bytes, bytes]]]:
         """Yield the rows of an inline bucket: a small bucket whose only page is stored inside `value`."""
         data = value[fmt.BUCKET.size :]
         if len(data) < PAGE.size:
@@ -202,10 +207,10 @@ class BboltReader:
         if kind != PageKind.LEAF or overflow:
             raise BboltError(f"the page of bucket {bucket!r} is not a leaf")
         if count:
-            yield _leaf(_Page(0, kind, count, data), b"")
+            yield _parse_leaf(_Page(id=0, kind=kind, count=count, data=data), last_key=b"")  # the page has no id
 
 
-def _heads(page: _Page, element: Struct) -> Iterator[tuple[int, tuple[int, ...]]]:
+def _elements(page: _Page, element: Struct) -> Iterator[tuple[int, tuple[int, ...]]]:
     """The elements of a page, as (offset, fields)."""
     end = PAGE.size + page.count * element.size
     if end > len(page.data):
@@ -214,21 +219,22 @@ def _heads(page: _Page, element: Struct) -> Iterator[tuple[int, tuple[int, ...]]
     return zip(range(PAGE.size, end, element.size), fields, strict=True)
 
 
-def _slice(page: _Page, start: int, size: int) -> bytes:
+def _checked_bytes(page: _Page, start: int, size: int) -> bytes:
+    """Return bytes of a page, which must lie between the end of its elements and the end of the page."""
     if start < PAGE.size + fmt.ELEMENT_BYTES * page.count or start + size > len(page.data):
         raise BboltError(f"an element of page {page.id} is outside of it")
     return page.data[start : start + size]
 
 
-def _leaf(page: _Page, last_key: bytes) -> list[tuple[int, bytes, bytes]]:
+def _parse_leaf(page: _Page, last_key: bytes) -> list[tuple[int, bytes, bytes]]:
     """Return the elements of a leaf. Their keys must ascend, and be greater than `last_key`."""
     elements: list[tuple[int, bytes, bytes]] = []
-    left = len(page.data)  # byte budget for keys and values, so that overlapping elements cannot exhaust memory
-    for at, (flags, pos, key_size, value_size) in _heads(page, LEAF_ELEMENT):
-        left -= key_size + value_size
-        if left < 0:
+    bytes_left = len(page.data)  # byte budget for keys and values, so that overlapping elements cannot exhaust memory
+    for element_offset, (flags, key_distance, key_size, value_size) in _elements(page, LEAF_ELEMENT):
+        bytes_left -= key_size + value_size
+        if bytes_left < 0:
             raise BboltError(f"the elements of page {page.id} overlap")
-        key_and_value = _slice(page, at + pos, key_size + value_size)
+        key_and_value = _checked_bytes(page, element_offset + key_distance, key_size + value_size)
         key = key_and_value[:key_size]
         if key <= last_key:
             raise BboltError(f"the keys of page {page.id} do not ascend")

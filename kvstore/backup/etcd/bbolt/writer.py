@@ -8,6 +8,9 @@ written last, because they say where the root is. They are the beginning of the 
     writer.begin(b"key")
     writer.add(key, value) ...          now and then, append writer.take() to the file; the first goes to HEAD_BYTES
     head = writer.finish()              append the last writer.take(), then write `head` at 0
+
+A *bucket* is a named B+ tree. A page has a header (id, kind, number of elements, number of overflow pages), then
+fixed-size *elements*, and then the keys and values to which these point.
 """
 
 import math
@@ -17,8 +20,15 @@ from kvstore.backup.etcd.bbolt import format as fmt
 from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
 
 HEAD_BYTES: Final = 3 * PAGE_BYTES  # two meta pages and the freelist page
-_FREELIST: Final = 2
-_ROOM: Final = PAGE_BYTES - PAGE.size
+_FREELIST_PAGE: Final = 2
+_PAGE_CAPACITY: Final = PAGE_BYTES - PAGE.size
+_NO_FLAGS: Final = 0
+_SEQUENCE: Final = 0  # a bucket's counter for generated keys, which is not used here
+
+
+def _empty_header(page_id: int, kind: PageKind) -> bytes:
+    """Encode the header of a page with no elements and no overflow pages."""
+    return PAGE.pack(page_id, kind, 0, 0)
 
 
 @final
@@ -37,12 +47,12 @@ class BboltWriter:
     """Takes rows bucket by bucket, in ascending order of their keys. Raises ValueError if the order is wrong."""
 
     def __init__(self) -> None:
-        self._pages = HEAD_BYTES // PAGE_BYTES
+        self._page_count = HEAD_BYTES // PAGE_BYTES
         self._ready: list[bytes] = []
-        self._roots: dict[bytes, int] = {}
+        self._roots: dict[bytes, int] = {}  # the root page of each finished bucket
         self._bucket: bytes | None = None
         self._levels = [_Level()]  # one for each level of the tree, beginning with the leaves
-        self._last = b""  # the key that was added last
+        self._last_key = b""  # the key that was added last
         self.ready_bytes = 0  # the size of what `take` would return
 
     def begin(self, bucket: bytes) -> None:
@@ -54,63 +64,66 @@ class BboltWriter:
 
     def add(self, key: bytes, value: bytes) -> None:
         assert self._bucket is not None, "rows belong to a bucket"
-        self._add(key, value, 0)
+        self._add(key, value, _NO_FLAGS)
 
     def _add(self, key: bytes, value: bytes, flags: int) -> None:
-        if not self._last < key:
+        if not self._last_key < key:
             raise ValueError(f"key {key[:64]!r} is empty or not greater than the one before it")
         if len(key) > fmt.KEY_BYTES_MAX or len(value) > fmt.VALUE_BYTES_MAX:
             raise ValueError(f"the row of key {key[:64]!r} is too large for bbolt")
 
         leaves = self._levels[0]
         size = len(key) + len(value) + fmt.ELEMENT_BYTES
-        if leaves.size + size > _ROOM and leaves.items:
-            self._flush(0)
-        self._last = key
+        if leaves.size + size > _PAGE_CAPACITY and leaves.items:
+            self._flush(height=0)
+        self._last_key = key
         leaves.items.append((key, value, flags))
         leaves.size += size
 
-    def _flush(self, number: int) -> None:
-        """Write the full page of level `number`, and add a reference to that page to the level above."""
-        level = self._levels[number]
-        page = self._write(level, leaf=number == 0)
+    def _flush(self, height: int) -> None:
+        """Write the full page of level `height`, and add a reference to that page to the level above."""
+        level = self._levels[height]
+        page_id = self._write(level, leaf=height == 0)
         first_key, _, _ = level.items[0]
         level.items = []
         level.size = 0
 
-        if number + 1 == len(self._levels):
+        if height + 1 == len(self._levels):
             self._levels.append(_Level())
-        above = self._levels[number + 1]
+        parent = self._levels[height + 1]
         size = len(first_key) + fmt.ELEMENT_BYTES
-        if above.size + size > _ROOM and len(above.items) > 1:
-            self._flush(number + 1)
-        above.items.append((first_key, page, 0))
-        above.size += size
+        # A full branch needs two children, or the tree would never narrow to a root.
+        if parent.size + size > _PAGE_CAPACITY and len(parent.items) > 1:
+            self._flush(height + 1)
+        parent.items.append((first_key, page_id, _NO_FLAGS))
+        parent.size += size
 
     def _write(self, level: _Level, *, leaf: bool) -> int:
         """Encode the page that `level` has collected, queue it for `take`, and return its page ID."""
-        at = fmt.ELEMENT_BYTES * len(level.items)  # the distance from an element to its key
-        heads: list[bytes] = []
+        # The distance from an element to its key. For the next element, it grows by this one's key and value, and
+        # shrinks by the size of an element.
+        key_distance = fmt.ELEMENT_BYTES * len(level.items)
+        elements: list[bytes] = []
         bodies: list[bytes] = []
         for key, value, flags in level.items:
             if isinstance(value, int):
-                heads.append(BRANCH_ELEMENT.pack(at, len(key), value))
+                elements.append(BRANCH_ELEMENT.pack(key_distance, len(key), value))
                 bodies.append(key)
-                at += len(key) - fmt.ELEMENT_BYTES
+                key_distance += len(key) - fmt.ELEMENT_BYTES
             else:
-                heads.append(LEAF_ELEMENT.pack(flags, at, len(key), len(value)))
+                elements.append(LEAF_ELEMENT.pack(flags, key_distance, len(key), len(value)))
                 bodies += (key, value)
-                at += len(key) + len(value) - fmt.ELEMENT_BYTES
+                key_distance += len(key) + len(value) - fmt.ELEMENT_BYTES
 
         pages = math.ceil((PAGE.size + level.size) / PAGE_BYTES)
-        id_ = self._pages
-        self._pages += pages
+        page_id = self._page_count
+        self._page_count += pages
         kind = PageKind.LEAF if leaf else PageKind.BRANCH
-        parts = [PAGE.pack(id_, kind, len(level.items), pages - 1), *heads, *bodies]
+        parts = [PAGE.pack(page_id, kind, len(level.items), pages - 1), *elements, *bodies]
         page = b"".join(parts).ljust(pages * PAGE_BYTES, b"\0")
         self._ready.append(page)
         self.ready_bytes += len(page)
-        return id_
+        return page_id
 
     def _end_bucket(self) -> None:
         if self._bucket is not None:
@@ -119,13 +132,13 @@ class BboltWriter:
 
     def _end_tree(self) -> int:
         """Write the unfinished page of each level, and return the id of the root page."""
-        number = 0
-        while number + 1 < len(self._levels):
-            self._flush(number)  # this may add a level
-            number += 1
-        root = self._write(self._levels[number], leaf=number == 0)
+        height = 0
+        while height + 1 < len(self._levels):
+            self._flush(height)  # this may add a level
+            height += 1
+        root = self._write(self._levels[height], leaf=height == 0)
         self._levels = [_Level()]
-        self._last = b""
+        self._last_key = b""
         return root
 
     def take(self) -> bytes:
@@ -138,17 +151,20 @@ class BboltWriter:
     def finish(self) -> bytes:
         """Finish the file and return its first HEAD_BYTES. Call `take` once more for the last pages."""
         self._end_bucket()
+        # The file's root is one more tree, which maps the names of the buckets to their roots.
         for name, page in sorted(self._roots.items()):
-            self._add(name, fmt.BUCKET.pack(page, 0), fmt.IS_BUCKET)
+            self._add(name, fmt.BUCKET.pack(page, _SEQUENCE), fmt.IS_BUCKET)
         root = self._end_tree()
         return (
-            self._meta(root, 0)
-            + self._meta(root, 1)
-            + PAGE.pack(_FREELIST, PageKind.FREELIST, 0, 0).ljust(PAGE_BYTES, b"\0")
+            self._meta(root, page_id=0)
+            + self._meta(root, page_id=1)
+            + _empty_header(_FREELIST_PAGE, PageKind.FREELIST).ljust(PAGE_BYTES, b"\0")
         )
 
-    def _meta(self, root: int, number: int) -> bytes:
+    def _meta(self, root: int, page_id: int) -> bytes:
         """Encode a meta page. As in a new bbolt file, the two meta pages differ only in their transaction ID."""
-        meta = fmt.META.pack(fmt.MAGIC, fmt.VERSION, PAGE_BYTES, 0, root, 0, _FREELIST, self._pages, number)
-        page = PAGE.pack(number, PageKind.META, 0, 0) + meta + fmt.CHECKSUM.pack(fmt.checksum(meta))
+        meta = fmt.META.pack(
+            fmt.MAGIC, fmt.VERSION, PAGE_BYTES, _NO_FLAGS, root, _SEQUENCE, _FREELIST_PAGE, self._page_count, page_id
+        )
+        page = _empty_header(page_id, PageKind.META) + meta + fmt.CHECKSUM.pack(fmt.checksum(meta))
         return page.ljust(PAGE_BYTES, b"\0")
