@@ -23,6 +23,20 @@ class Line(NamedTuple):
         """Whether the line is in an `except` or `finally` block."""
         return any(self.number in lines for lines in _handlers(self.code))
 
+    @property
+    def precedes_work(self) -> bool:
+        """Whether an `await`, a step or a child follows in the line's innermost handler, or else in its function."""
+        instructions = _instructions(self.code)
+        enclosing = [lines for lines in _handlers(self.code) if self.number in lines]
+        block = min(enclosing, key=len) if enclosing else frozenset(instructions)
+        later_lines = [number for number in block if number > self.number]
+        return any(_is_work(instruction) for number in later_lines for instruction in instructions[number])
+
+
+def _is_work(instruction: dis.Instruction) -> bool:
+    # An ordinary function awaits nothing, so its operations are found by their names.
+    return instruction.opname == "GET_AWAITABLE" or instruction.argval in ("step", "child")
+
 
 @_cached
 def line_digest(line: Line) -> int:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final, cast, final
 
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.causes import Causes
 from kvstore.tasks.workflows.deliveries import Want
@@ -118,10 +118,21 @@ class Cancellation:
         self._replay.delivered = max(self._replay.delivered, self._journal.cancelling)
         self._replay.passed = max(self._replay.passed, self._journal.cancelling)
         for want in self._deliveries.wants:
+            self._warn_of_interrupted_cleanup(operation_of(want))
             if want.operation.kind != "timer" and not want.done():  # a timeout may enclose the compensation
                 want.set_exception(self.error())
         for slot in list(self._journal.undelivered):
             self._deliveries.offer(slot)
+
+    def _warn_of_interrupted_cleanup(self, operation: LenientOperation) -> None:
+        store = self._journal.store
+        if store.is_dry or operation.is_timeout or not _is_cleanup(operation):
+            return
+        # Nothing is lost with a pause that ends its block, such as the backoff of a retry loop.
+        awaits_child = operation.kind == "result"
+        if awaits_child or operation.site.precedes_work:
+            text = "a cancellation has interrupted compensation or cleanup"
+            log_once(log, text, task=store.id, line=operation.site.line)
 
     def error(self) -> Exception:
         numbers = [*self._journal.cancel_requests, self._journal.cancelling]

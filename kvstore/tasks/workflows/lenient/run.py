@@ -162,13 +162,15 @@ class LenientRun(Run):
 
         recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.loaded]
         added = {describe(entry) for entry in recent if entry.kind in EFFECTS} - unused
-        if added or is_finished:
-            log.info(
-                "the replay left records unused; the code has changed",
-                task=journal.store.id,
-                records=tuple(sorted(unused)[:NAMES_MAX]),
-                new=tuple(sorted(added)[:NAMES_MAX]),
+        fields = {"task": journal.store.id, "records": sorted(unused)[:NAMES_MAX], "new": sorted(added)[:NAMES_MAX]}
+        if is_finished and added:
+            log.warning(
+                "the replay left records unused and ran new steps; if one was renamed, it has run twice", **fields
             )
+        elif is_finished:
+            log.warning("the replay left records unused; the code has changed", **fields)
+        elif added:  # a suspended run may still come to the records
+            log.info("the replay left records unused; the code has changed", **fields)
 
     @property
     def _has_claimed_all(self) -> bool:

@@ -41,6 +41,16 @@ class Site(NamedTuple):
         """Whether this runs at the end of a `with` block, or in an `except` or `finally` block."""
         return self.is_exiting or any(call.is_in_handler for call in self.calls)
 
+    @property
+    def precedes_work(self) -> bool:
+        """Whether an `await`, a step or a child follows before the end of the enclosing `except` or `finally` block."""
+        for call in self.calls:
+            if call.precedes_work:
+                return True
+            if call.is_in_handler:
+                return False
+        return False
+
 
 def site_of(frames: list[FrameType], outer: Site) -> Site:
     """`frames` begin with the innermost. `outer` is where their branch was started."""
