@@ -19,7 +19,10 @@ CONCURRENT_CALLS: Final = 64
 
 
 def segment(text: str) -> bytes:
-    """Encode any text as one segment of a path. A segment is never empty and contains no slash."""
+    """Encode any text as one segment of a path. A segment is never empty and contains no slash.
+
+    For example, "a/b" becomes "a%2Fb". The empty text becomes a lone "%", which no other text does.
+    """
     if not text:
         return b"%"
     return text.encode(errors="surrogatepass").replace(b"%", b"%25").replace(b"/", b"%2F")
@@ -72,7 +75,7 @@ class Scan:
         self, client: Client, prefix: bytes, *, start: bytes = b"", expected: int | None = None, keys_only: bool = False
     ) -> None:
         self._client = client
-        self._next = max(prefix, start)
+        self._next_key = max(prefix, start)
         self._end = prefix_end(prefix)
         self._keys_only = keys_only
         self._limit_max = PAGE_KEYS_WITHOUT_VALUES if keys_only else PAGE_KEYS
@@ -85,10 +88,11 @@ class Scan:
         return self
 
     async def __anext__(self) -> KeyValue:
-        if not self._page and self._next < self._end:
-            page = await self._client.get(self._next, self._end, limit=self._limit, keys_only=self._keys_only)
+        if not self._page and self._next_key < self._end:
+            page = await self._client.get(self._next_key, self._end, limit=self._limit, keys_only=self._keys_only)
             self._page.extend(page.kvs)
-            self._next = page.kvs[-1].key + b"\0" if page.more else self._end
+            # Appending a zero byte gives the smallest key after the page.
+            self._next_key = page.kvs[-1].key + b"\0" if page.more else self._end
             self._limit = min(2 * self._limit, self._limit_max)
         if not self._page:
             raise StopAsyncIteration
@@ -104,4 +108,4 @@ class Scan:
         # The skip discarded the rest of the page. Later skips probably will too, so read short pages.
         if skipped and not self._page:
             self._limit = 2
-        self._next = max(self._next, end)
+        self._next_key = max(self._next_key, end)

@@ -154,7 +154,7 @@ class KvstoreStore(
         async def put(key: str) -> None:
             ttl = entries[key].ttl
             if ttl is not None:
-                ttl = max(ttl, _TTL_MIN_SECONDS)
+                ttl = max(ttl, _TTL_MIN_SECONDS)  # this is the remaining time, which may have run out already
             await self._client.put(self._key(collection, key), values[key], ttl=ttl)
 
         await map_concurrently(put, list(entries))
@@ -181,6 +181,7 @@ class KvstoreStore(
 
     @_library_errors
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
+        """List the collections by reading one key of each, and skipping its other keys."""
         scan = Scan(self._client, self._prefix, expected=1, keys_only=True)
         names: list[str] = []
         count_max = limit or LIST_LIMIT + 1

@@ -6,6 +6,13 @@
 
 Every hit is decided by one increment with a maximum, so concurrent hits are counted exactly, without a lock. A window
 ends when the cluster expires its key, so a wrong clock on a client admits no extra hits.
+
+The keys of one limit, after the prefix:
+
+    KEY#fixed                      the counter of a fixed window
+    KEY#moving                     the total of a moving window
+    KEY#moving/TIME/RANDOM         the amount of one hit in that window
+    KEY#sliding0, KEY#sliding1     the two counters of a sliding window
 """
 
 import secrets
@@ -100,7 +107,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
 
     async def check(self) -> bool:
         with suppress(ClientError):
-            await self._client.get(self._key(""))
+            await self._client.get(self._key(""))  # any read shows that the cluster serves this user
             return True
         return False
 
@@ -155,14 +162,17 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def _moving_window(self, key: str, expiry: int) -> _MovingWindow:
         total_key = self._key(key, "moving")
         kvs = (await self._client.get(total_key, prefix=True)).kvs
+        # The total sorts first, so the second key is the oldest hit.
         may_have_expired_hit = len(kvs) > 1 and _time_of(kvs[1]) + expiry <= time.time()
         if may_have_expired_hit:
             # A plain read may briefly show an expired key, but a transaction that writes never does. So read the hits
             # again, together with a write that changes nothing.
-            result = await self._client.txn(then=[txn.get(total_key, prefix=True), txn.expire(f"{total_key}/", None)])
+            result = await self._client.txn(
+                then=[txn.get(total_key, prefix=True), txn.expire(f"{total_key}/", ttl=None)]
+            )
             kvs = cast(GetResult, result.responses[0]).kvs
 
-        if not kvs or kvs[0].key != total_key.encode():
+        if not kvs or kvs[0].key != total_key.encode():  # there is no total
             return _MovingWindow(kvs)
         total, *hits = kvs
         return _MovingWindow(hits, int(total.value), total.create_revision)
@@ -173,11 +183,12 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         while True:
             previous, current = await self._sliding_window(key, expiry)
+            # The previous period counts in proportion to how much of it is still inside the window.
             maximum = limit - floor(previous.count * previous.ttl / expiry)
             if current.count + amount > maximum:
                 return False
 
-            period_left = previous.ttl or expiry
+            period_left = previous.ttl or expiry  # without a previous counter, a new one gets a whole period
             hit = txn.increment(current.key, amount, maximum=maximum, ttl=period_left + expiry)
             is_same_period = txn.mod_revision(previous.key).equals(previous.revision)
             with suppress(OutOfBounds):
@@ -196,7 +207,9 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         """Return the previous and the current counter."""
         counters = await self._counters(self._key(key, "sliding0"), self._key(key, "sliding1"))
         shorter, longer = sorted(counters, key=lambda counter: counter.ttl)
-        return (shorter, longer) if longer.ttl > expiry else (longer, shorter)
+        if longer.ttl > expiry:  # it is in its first period, and so is the current counter
+            return shorter, longer
+        return longer, shorter  # the current period has had no hit yet
 
     async def _counters(self, *keys: str) -> list[_Counter]:
         """Read counters and their TTLs atomically."""
@@ -207,7 +220,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
 
 
 def _time_of(hit: KeyValue) -> float:
-    return float(hit.key.split(b"/")[-2])
+    *_, unix_time, _random = hit.key.split(b"/")
+    return float(unix_time)
 
 
 def _blocking(
@@ -271,7 +285,7 @@ def _connect(uri: str, keywords: dict[str, Any]) -> tuple[str, Connections]:
         raise ValueError("key_prefix cannot be empty, because a reset would delete all keys of the store")
 
     files: dict[str, Any] = {name: Path(options.pop(name)) for name in TLS_FILES if name in options}
-    if scheme.lower().endswith("s"):
+    if scheme.lower().endswith("s"):  # kvstores://
         options["tls"] = ChannelTls(**files)
         check_tls(options["tls"])
     elif files:

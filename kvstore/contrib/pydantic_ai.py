@@ -31,7 +31,8 @@ log = Logger(__name__)
 _VOLATILE_TYPES: Final = (RunContext, durable.ModelRequestContextProjection, SystemPromptPart)
 _VOLATILE_FIELDS: Final = ("timestamp", "duration", "run_id", "conversation_id", "tool_call_id", "instructions")
 
-_agent_runs: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()  # each key by its `run_id`
+# For each workflow run: the keys that `_begin` has given to its agent runs, by Pydantic AI's `run_id`.
+_agent_runs: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()
 _context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")  # of the step being called
 
 
@@ -92,18 +93,21 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
 
 
 class _Steps(durable.JournalCallableOperationBackend[Any]):
+    """Runs each of Pydantic AI's durable operations, which it calls *units*, as a step."""
+
     def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> durable.BoundDurableOperation[Any, Any, Any]:
         return super().bind(replace(operation, cache_identity=_Identity(operation)))
 
     async def execute(
         self, *, name: str, body: Callable[[], Awaitable[object]], cache_key: object, config: Any, **_: object
     ) -> object:
+        """Run `body` as a step. `config` is the `step` with its options, and `cache_key` comes from `_Identity`."""
         ctx = _context.get()
 
         async def unit() -> Any:
-            before = _state(ctx.deps)
+            before = _deps_data(ctx.deps)
             result = await body()
-            if _state(ctx.deps) != before:
+            if _deps_data(ctx.deps) != before:
                 log_once(log, "a step has changed deps, which a replay will not do; return the data", step=name)
             is_retry = isinstance(result, dict) and result.get("kind") == "model_retry"
             if is_retry and (current().operations or current().tasks):
@@ -120,6 +124,7 @@ class _Identity(durable.CacheIdentity[Any]):
         self._operation = operation
 
     def project(self, params: Any) -> tuple[object, ...]:
+        """Return the step's key. Also sets `_context` for `_Steps.execute`, which is not given the context."""
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         _context.set(ctx)
         known_keys = _agent_runs.get(current_run(), {})
@@ -131,32 +136,32 @@ class _Identity(durable.CacheIdentity[Any]):
         arguments: object = ()
         if self._operation.config_role in ("capability", "event"):
             arguments = self._operation.cache_identity.project(params)
-        return run_key, ctx.run_step, ctx.tool_name, ctx.tool_call_id, _data([calls, arguments], ctx.run_id)
+        return run_key, ctx.run_step, ctx.tool_name, ctx.tool_call_id, _stable_data([calls, arguments], ctx.run_id)
 
 
 def _begin(ctx: RunContext[Any]) -> str:
     """Give an agent run its key. Its `run_id` is no part of that, because new code may add a run before it."""
     run = current_run()
     agent_name = ctx.agent.name if ctx.agent else None
-    inputs = _data([agent_name, ctx.prompt, ctx.messages, ctx.deps, ctx.user_id], ctx.run_id)
+    inputs = _stable_data([agent_name, ctx.prompt, ctx.messages, ctx.deps, ctx.user_id], ctx.run_id)
     key = run.key("agent run", inputs)
     _agent_runs.setdefault(run, {})[ctx.run_id] = key
     return key
 
 
-def _state(deps: Any) -> Any:
+def _deps_data(deps: Any) -> Any:
     """Return the data in `deps`. An ordinary object's data is in its public attributes, unless it is a connection."""
-    data = _data(deps, None)
+    data = _stable_data(deps, None)
     if data is not None:
         return data
     if hasattr(deps, "close") or hasattr(deps, "aclose"):
         return None
     attributes = getattr(deps, "__dict__", {})
     public = {name: value for name, value in attributes.items() if not name.startswith("_")}
-    return _data(public, None)
+    return _stable_data(public, None)
 
 
-def _data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:
+def _stable_data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:
     """Return the part of a value that is data, and is the same in every replay.
 
     path: the ids of the enclosing values, by which a cycle is detected.
@@ -170,9 +175,11 @@ def _data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:
     elif isinstance(value, BaseModel):
         value = {name: getattr(value, name) for name in value.model_fields_set}
     if isinstance(value, list | tuple):
-        return [_data(item, run_id, path) for item in value]
+        return [_stable_data(item, run_id, path) for item in value]
     if isinstance(value, Mapping):
-        return {digest(_data(key, run_id, path)): _data(item, run_id, path) for key, item in value.items()}
+        return {
+            digest(_stable_data(key, run_id, path)): _stable_data(item, run_id, path) for key, item in value.items()
+        }
     if is_dataclass(type(value)):
         return _dataclass_data(value, run_id, path)
     try:
@@ -197,8 +204,8 @@ def _dataclass_data(value: Any, run_id: str | None, path: tuple[int, ...]) -> di
         may_differ = field.name in _VOLATILE_FIELDS or field.name.startswith("_")
         if is_from_library and may_differ:
             continue
-        item = _data(getattr(value, field.name, None), run_id, path)
-        default = _data(field.default, run_id, path)
+        item = _stable_data(getattr(value, field.name, None), run_id, path)
+        default = _stable_data(field.default, run_id, path)
         if item not in ([], {}, default):
             data[field.name] = item
     return data

@@ -198,6 +198,7 @@ class App:
         isolated: bool,
         options: TaskOptions,
     ) -> Any:
+        """Register the function as an instance of `kind`. Without a function, return a decorator that does so."""
         options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
@@ -289,16 +290,17 @@ class App:
         function = take_function(function, kwargs)
         last = function.task(*args, **kwargs)
         members = enroll(tasks, last)
-        id_, duplicate = await self.client.tasks._submit_group(members, last, GROUP_TASKS, None)
+        id_, duplicate = await self.client.tasks._submit_group(members, last, GROUP_TASKS, timeout=None)
         handle = self._handle(id_, last, function)
         handle.duplicate = duplicate
         return handle
 
     def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
         # If the unique key was already taken, `id_` refers to the existing task, whose result type may differ.
+        # This task's own id may come back with a prefix, which the cluster adds if another queue uses that id.
         decode = function.decode_result if id_.endswith(task.id) else None
         handle: Handle[R] = Handle(self, id_, decode)
-        handle._is_exact = True
+        handle._is_exact = True  # the id comes from the cluster, and needs no look-up
         return handle
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:

@@ -206,6 +206,7 @@ class Change:
         return None
 
     def _replace(self, position: int, write: Write) -> list[ExpireRequest]:
+        """Replace the write at this position, and return the key's `expire` operations that were added since."""
         earlier = self._writes[write.key]
         between = [operation for operation in self.operations[position + 1 :] if uses_key(operation, write.key)]
         goes_last = must_follow(write, between)
@@ -214,7 +215,7 @@ class Change:
             check_movable(earlier, between, write)
 
         if not isinstance(write, IncrementRequest) and getattr(earlier, "prev_kv", False):
-            write.prev_kv = True
+            write.prev_kv = True  # the earlier call has asked for the previous value
         self._grow(write.ByteSize() - earlier.ByteSize())
         if goes_last:
             del self.operations[position]
@@ -257,12 +258,12 @@ class Change:
             return self._incremented(name, value)
 
         has_effects = self.operations or self.tasks
-        if check and has_effects:
+        if check and has_effects:  # the read becomes a condition of the commit
             self._grow(len(name), compares=1)
         stored = await self._read(lambda client: client.get(name))
         value = stored.value
         if check:
-            revision = stored.kvs[0].mod_revision if stored.kvs else 0
+            revision = stored.kvs[0].mod_revision if stored.kvs else 0  # a missing key compares as revision 0
             value, _ = self._reads.setdefault(name, (value, revision))  # a concurrent read may have come first
         return self._incremented(name, value)
 
@@ -327,8 +328,9 @@ def _unique_name(task: Task) -> tuple[str, str]:
 
 
 def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:
+    """Run a read on the background loop. Raises TypeError if the caller is on an event loop."""
     with suppress(RuntimeError):
-        asyncio.get_running_loop()
+        asyncio.get_running_loop()  # raises RuntimeError in a thread that may block
         read.close()
         raise TypeError(f"{name} would block the event loop; in a coroutine, use `await current().a{name}(key)`")
     return loop_thread().run(read)
@@ -357,7 +359,7 @@ class Transaction(Change):
         if not is_own_repeat:
             self.duplicates = submitted.duplicates
 
-        if self.result is None:
+        if self.result is None:  # there was no transaction, so it has succeeded if any task is new
             self.succeeded = len(self.duplicates) < len(self.tasks)
         else:
             self.succeeded = self.result.succeeded

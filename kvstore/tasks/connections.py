@@ -41,14 +41,14 @@ class _LoopClient(Client):
         # generator whose cleanup closes this client.
         self._closer = self._close_at_shutdown()
         with suppress(StopIteration):
-            self._closer.asend(None).send(None)
+            self._closer.asend(None).send(None)  # runs the generator up to its `yield`, without an `await`
 
     async def _close_at_shutdown(self) -> AsyncGenerator[None, None]:
         pid = os.getpid()
         try:
             yield
         finally:
-            if pid == os.getpid():
+            if pid == os.getpid():  # a forked child must not close its parent's connections
                 await self.close()
 
 
@@ -78,6 +78,7 @@ class Connections:
         return self._loop_client(loop)
 
     def enter(self) -> None:
+        """Count an `async with` block that uses the running loop's client."""
         self._loop_client().blocks += 1
 
     async def leave(self) -> None:
@@ -90,6 +91,7 @@ class Connections:
                 await client.close()
 
     def _loop_client(self, running: asyncio.AbstractEventLoop | None = None) -> _LoopClient:
+        """Return the running loop's client. Create one on first use, and whenever the endpoints have changed."""
         key = (os.getpid(), running or asyncio.get_running_loop())
         endpoints = self._endpoints()
         client = self._clients.get(key)

@@ -47,7 +47,7 @@ class Handle(Generic[R]):
         """
         seconds = _timeout_seconds(timeout)
         try:
-            async with asyncio.timeout(seconds or None):
+            async with asyncio.timeout(seconds or None):  # a timeout of 0 still lets one request finish
                 info = await self._finished(wait=seconds != 0)
         except TimeoutError:
             raise TimeoutError(f"the task {self.id} was not seen to finish within {seconds:g} s") from None

@@ -92,6 +92,7 @@ class InlineAttempt(Attempt):
 
     @contextmanager
     def _as_current(self, name: str) -> Iterator[None]:
+        """Make this attempt `current()` during the block, and afterwards warn of its doubtful conditions."""
         self.name = name
         token = running.set(self)
         try:
@@ -112,6 +113,7 @@ def _can_evaluate(compare: Compare) -> bool:
     """Return whether a condition asks only for the value or the existence of one key."""
     if compare.range_end or compare.target == Compare.LEASE:
         return False
+    # A comparison with 0 asks only whether the key exists.
     return compare.version == compare.create_revision == compare.mod_revision == 0
 
 
@@ -121,15 +123,17 @@ def holds(compare: Compare, keys: Mapping[bytes, bytes]) -> bool:
     if compare.target == Compare.VALUE:
         return compare.key in keys and test(keys[compare.key], compare.value)
     if compare.target == Compare.LEASE:
-        return bool(test(0, compare.lease))
+        return bool(test(0, compare.lease))  # no key of a unit test has a lease
+    # A comparison sets at most one of these fields, and the other one reads as 0.
     return bool(test(fake_revision(compare.key, keys), compare.mod_revision or compare.version))
 
 
 def fake_revision(key: bytes, keys: Mapping[bytes, bytes]) -> int:
     """Return a checksum in place of a revision. It tells whether a key exists, and whether it has changed."""
-    return crc32(keys[key]) + 1 if key in keys else 0
+    return crc32(keys[key]) + 1 if key in keys else 0  # only a missing key has the revision 0
 
 
 def _call(function: TaskFunction[..., Any], args: Any, kwargs: Any) -> Any:
+    """Call the function with arguments that were encoded and decoded, as they would be for a worker."""
     args, kwargs = function.decode_arguments(function.task(*args, **kwargs).payload)
     return function.function(*args, **kwargs)

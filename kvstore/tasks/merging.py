@@ -1,7 +1,11 @@
-"""The rules by which a `Change` merges several writes of one key, which a transaction may write only once."""
+"""The rules by which a `Change` merges several writes of one key, which a transaction may write only once.
+
+A later write normally takes the position of the earlier one. `between` are the operations on the same key that were
+added between the two writes.
+"""
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption
@@ -10,6 +14,8 @@ from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, SignalR
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 
 Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
+
+_OPEN_END: Final = b"\0"  # as a `range_end`: all keys from the first one on
 
 
 def uses_key(operation: Any, key: bytes) -> bool:
@@ -22,17 +28,19 @@ def uses_key(operation: Any, key: bytes) -> bool:
         return True
     if key < operation.key:
         return False
-    end: bytes = getattr(operation, "range_end", b"")
-    return key < end or end == b"\0"
+    end: bytes = getattr(operation, "range_end", b"")  # empty for a single key
+    return key < end or end == _OPEN_END
 
 
 def _request_of(op: Any) -> object:
+    """Return the put, delete or other request that one operation of a transaction wraps."""
     return getattr(op, op.WhichOneof("request") or "")
 
 
 def may_write(nested: AnyTxn, key: bytes) -> bool:
     """Return whether any branch of a nested transaction changes the key's value."""
     for op in all_ops(nested):
+        # The fields of the other kinds of request read as empty messages, whose key is empty.
         if op.request_put.key == key or uses_key(op.request_delete_range, key):
             return True
         if isinstance(op, KeysOp) and op.request_increment.key == key:
@@ -78,7 +86,10 @@ def check_outside(delete: DeleteRangeRequest, write: Write) -> None:
 
 
 def sum_increments(first: IncrementRequest, second: IncrementRequest) -> IncrementRequest:
-    """Merge two increments. The bounds are narrowed, so that they also hold for the value between the increments."""
+    """Merge two increments. The bounds are narrowed, so that they also hold for the value between the increments.
+
+    For example, -5 and then +3, each with the minimum 0, become -2 with the minimum 3.
+    """
     minimum = None
     maximum = None
     if second.HasField("minimum"):

@@ -38,12 +38,13 @@ class TaskOptions(TypedDict, total=False):
     headers: Mapping[str, str]  # metadata, which the function finds in `current().headers`
 
 
-_DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
-_DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # 0 would select the default, so these are sent as 1 ms or more
+_DURATION_OPTIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
+_NONZERO_OPTIONS: Final = ("backoff", "backoff_max", "keep")  # sent as 1 ms or more, since 0 selects the default
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
-# An id may be derived from `current().id`, which may have been qualified. The queue's hash stays, to keep ids distinct.
-_QUALIFIED: Final = re.compile(f"^{QUALIFIED_ID}(?=[0-9a-f]{{16}}/)")
-_RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
+# Matches "kvstore/id/" in "kvstore/id/0123456789abcdef/order-7", as the cluster names a task whose id another queue
+# uses. A program may derive a new id from that one, so this reserved prefix is removed. The queue's hash stays.
+_QUALIFIED_PREFIX: Final = re.compile(f"^{QUALIFIED_ID}(?=[0-9a-f]{{16}}/)")
+_RESERVED_PREFIXES: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 
 
 def task_template(name: str, options: Mapping[str, Any]) -> Task:
@@ -53,18 +54,18 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
 
     task = Task(name=name)
     for option, value in options.items():
-        if option in _DURATIONS:
-            minimum_ms = 1 if option in _DEFAULTED else 0
+        if option in _DURATION_OPTIONS:
+            minimum_ms = 1 if option in _NONZERO_OPTIONS else 0
             setattr(task, f"{option}_ms", max(duration_ms(option, value), minimum_ms))
         elif option == "start_time":
             task.start_time_ms = time_ms(option, value)
         elif option in _COUNTS_MAX:
-            setattr(task, option, _count(option, value))
+            setattr(task, option, _checked_count(option, value))
         elif option in ("queue", "id", "unique_key"):
-            setattr(task, option, _name(option, value))
+            setattr(task, option, _checked_name(option, value))
         elif option == "on_failure":
             if value is not None:
-                task.on_failure.CopyFrom(_handler(value))
+                task.on_failure.CopyFrom(_failure_handler(value))
         elif option == "allow_failures":
             task.allow_failures = checked_flag(option, value)
         elif option == "headers":
@@ -79,13 +80,14 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
 
 def _unknown_option(option: str) -> InvalidOption:
     message = f"there is no option {option}"
-    similar = get_close_matches(option, TaskOptions.__annotations__, 1)
+    similar = get_close_matches(option, TaskOptions.__annotations__, n=1)
     if similar:
         message += f"; did you mean {similar[0]}?"
     return InvalidOption(message)
 
 
-def _handler(value: Any) -> Task:
+def _failure_handler(value: Any) -> Task:
+    """Return the task for `on_failure`, which is given as a task or as a task function without arguments."""
     handler = value.task() if callable(getattr(value, "task", None)) else value
     if not isinstance(handler, Task):
         raise InvalidOption(f"on_failure must be a task function, or a task like alert.task('ops'), not {value!r:.200}")
@@ -123,7 +125,7 @@ def _headers(value: Any) -> list[TaskHeader]:
     return [TaskHeader(name=name, value=text) for name, text in sorted(value.items())]
 
 
-def _count(option: str, value: Any) -> int:
+def _checked_count(option: str, value: Any) -> int:
     maximum = _COUNTS_MAX[option]
     if option == "retries" and value == math.inf:
         return maximum
@@ -133,11 +135,13 @@ def _count(option: str, value: Any) -> int:
     raise InvalidOption(f"{option} must be a whole number from 0 to {maximum}, not {value!r}")
 
 
-def _name(option: str, value: object) -> str:
+def _checked_name(option: str, value: object) -> str:
     if option == "id" and isinstance(value, str):
-        value = _QUALIFIED.sub("", value)
+        value = _QUALIFIED_PREFIX.sub("", value)
     if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > NAME_BYTES_MAX:
         raise InvalidOption(f"{option} must be printable text of at most {NAME_BYTES_MAX} bytes, not {value!r:.200}")
-    if option in _RESERVED and value.startswith(_RESERVED[option]):
-        raise InvalidOption(f"{option} may not begin with {_RESERVED[option]}, which is reserved for the cluster")
+    if option in _RESERVED_PREFIXES and value.startswith(_RESERVED_PREFIXES[option]):
+        raise InvalidOption(
+            f"{option} may not begin with {_RESERVED_PREFIXES[option]}, which is reserved for the cluster"
+        )
     return value

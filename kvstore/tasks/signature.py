@@ -40,7 +40,8 @@ class Signature:
         namespace = getattr(getattr(inner, "func", inner), "__globals__", {})  # `func` unwraps a `functools.partial`
         parameters = self._declared.parameters.values()
         self._hints = {parameter.name: _hint(parameter.annotation, namespace) for parameter in parameters}
-        self._is_plain = all(map(codec.is_plain, self._hints.values()))
+        # A plain type is JSON data, which needs no conversion.
+        self._are_arguments_plain = all(map(codec.is_plain, self._hints.values()))
 
         self._result = _hint(self._declared.return_annotation, namespace)
         self._is_result_plain = codec.is_plain(self._result)
@@ -49,14 +50,14 @@ class Signature:
         # A wrapper that takes `*args` may insert arguments of its own, which shifts the positions of the others.
         called_kinds = {parameter.kind for parameter in self._called.parameters.values()}
         self._may_shift = is_wrapped and Parameter.VAR_POSITIONAL in called_kinds
-        if not self._may_shift and self._called.parameters.keys() < self._hints.keys():
+        if not self._may_shift and self._called.parameters.keys() < self._hints.keys():  # a proper subset
             self._declared = self._called  # the wrapper's parameters are the ones that the caller must supply
 
         self._numeric = [] if is_wrapped else self._numeric_parameters()  # a decorator may convert text to numbers
         self._checked_shape: tuple[object, ...] = ()  # of the last call that fitted; checking a call is slow
 
     def _numeric_parameters(self) -> list[tuple[str, int]]:
-        """Return the names of the parameters for numbers and booleans, each with its position or -1."""
+        """Return the name and the position of each parameter for a number or a boolean. -1 means no position."""
         positional = self._names(Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
         positions = {name: position for position, name in enumerate(positional)}
         return [(name, positions.get(name, -1)) for name, hint in self._hints.items() if hint in (bool, int, float)]
@@ -67,12 +68,12 @@ class Signature:
         if shape != self._checked_shape:
             self._check_call(args, kwargs)
             self._checked_shape = shape
-        if self._is_plain:
+        if self._are_arguments_plain:
             return dump_arguments(self._name, args, kwargs)
 
         try:
             payload = dump_arguments(self._name, *self._convert(codec.encode, args, kwargs))
-            self.decode_arguments(payload)
+            self.decode_arguments(payload)  # refuse now what a worker could not decode
         except InvalidOption as error:
             if self._may_shift and args:
                 raise InvalidOption(f"{error}; {USE_KEYWORDS}") from error
@@ -88,12 +89,13 @@ class Signature:
             raise InvalidOption(f"the arguments do not fit the task {self._name}: {error}") from None
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+        """Return the arguments in a payload, as their declared types. Warns of text in place of a number."""
         args, kwargs = _load_arguments(self._name, payload)
         for name, position in self._numeric:
             value = args[position] if 0 <= position < len(args) else kwargs.get(name)
             if type(value) is str:
                 log_once(log, "an argument arrives as text, not as its declared type", name=self._name, argument=name)
-        if self._is_plain:
+        if self._are_arguments_plain:
             return args, kwargs
         return self._convert(codec.decode, args, kwargs)
 
@@ -113,7 +115,7 @@ class Signature:
         if self._is_result_plain:
             return _dump(what, result)
         data = _dump(what, _converted(codec.encode, what, result, self._result))
-        self.decode_result(data)
+        self.decode_result(data)  # only as a check
         return data
 
     def decode_result(self, data: bytes) -> Any:
@@ -135,12 +137,14 @@ class Signature:
     def _convert(
         self, convert: Callable[[Any, Any], Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:
+        """Encode or decode each argument by its parameter's type. The name "" stands for an unknown parameter."""
+
         def convert_for(name: str, value: Any) -> Any:
             what = f"the argument {name} of the task {self._name}"
             return _converted(convert, what, value, self._hints.get(name, Any))
 
         by_position = self._names(Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-        by_position += self._names(Parameter.VAR_POSITIONAL) * len(args)
+        by_position += self._names(Parameter.VAR_POSITIONAL) * len(args)  # `*args` takes all further positions
         by_keyword = self._names(Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
         other_keywords = "".join(self._names(Parameter.VAR_KEYWORD))  # the name of `**kwargs`, or ""
         try:

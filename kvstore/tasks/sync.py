@@ -67,7 +67,7 @@ class SyncApp(Blocking[App], FixedSettings):
             own_app._connections = app._connections.separate()
             return own_app
 
-        super().__init__(make(), make)
+        super().__init__(make(), make)  # a forked process calls `make` again
 
     def __enter__(self) -> Self:
         return self
@@ -120,4 +120,4 @@ class SyncApp(Blocking[App], FixedSettings):
         thread.run(block.__aexit__(None, None, None))
 
     def _handle(self, handle: Handle[R]) -> SyncHandle[R]:
-        return SyncHandle(handle, lambda: handle)
+        return SyncHandle(handle, lambda: handle)  # a forked process can go on with the same handle

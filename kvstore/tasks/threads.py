@@ -18,10 +18,11 @@ class Threads:
 
     def __init__(self, *, is_daemon: bool = False) -> None:
         self._is_daemon = is_daemon
+        # The calls that `start` has queued. None tells the threads to exit.
         self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
         self._idle: deque[None] = deque()  # counts the idle threads; unlike an int, a deque needs no lock
         self._started = 0
-        self._retiring: set[int] = set()
+        self._retiring: set[int] = set()  # the ids of the threads that exit after their present call
 
     def start(self, call: Callable[[], Callable[[], None]]) -> None:
         """Run `call` in a thread. Raises RuntimeError if the system cannot start a thread.

@@ -94,7 +94,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._call(lambda client: client.delete(key))
 
     def expire(self, key: bytes, value: float | None) -> None:
-        self._call(lambda client: client.expire(key, value or None))
+        self._call(lambda client: client.expire(key, value or None))  # 0 removes the TTL
 
     def _store_result(
         self, task_id: str, result: R, state: str, traceback: str | None = None, request: Any = None, **_: Any
@@ -104,7 +104,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": self._strip_prefix(key)}
         ttl = self._ttl(self.app.conf.result_failure_expires if state == states.FAILURE else None)
         replace = partial(results.replace, key=key, value=self.encode(meta), ttl=ttl)
-        current = self._call(partial(replace, revision=0))
+        current = self._call(partial(replace, revision=0))  # writes only if the key does not exist
+        # `current` is the stored state that has prevented the write. Replace it, unless it is a success.
         while current is not None and self.decode(current.value)["status"] != states.SUCCESS:
             current = self._call(partial(replace, revision=current.mod_revision))
         return result
@@ -148,7 +149,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 if meta["status"] in states.READY_STATES:
                     yield pending.pop(key), meta
 
-    # Chords
+    # Chords: a group of tasks, the *header*, whose results go to a final task, the *body*
 
     def _chord(self, group_id: str) -> Chord:
         setting = self.app.conf.result_chord_expires
@@ -158,6 +159,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return Chord(f"{self._prefix}chords/{quote(str(group_id), safe='')}/", ttl)
 
     def apply_chord(self, header_result_args: Sequence[Any], body: Any, **_: Any) -> None:
+        """Store the structure of a header with nested groups, so that the body gets its results in that structure."""
         group_id, members = header_result_args[:2]
         if isinstance(members, _regen):  # reading a generator here would hold back its first tasks
             return
@@ -172,6 +174,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._call(partial(self._chord(chord_id).add_task, task_id=result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Record the outcome of a header's task. The last task to finish sends the body."""
         if not (request.group and request.id):
             return
         chord = self._chord(request.group)
@@ -201,6 +204,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _header_results(self, header: Header) -> Any:
         """Return the argument of a chord's body. Raises ChordError if a task of the header has failed."""
         parts = [self.decode_result(part) for part in header.parts]
+        # Restore the order of the header. Tasks without an index go last.
         parts.sort(key=lambda part: math.inf if part["index"] is None else part["index"])
         for part in parts:
             if part["status"] in states.PROPAGATE_STATES:

@@ -1,4 +1,8 @@
-"""Kombu's channel. Its methods and their arguments are those of AMQP."""
+"""Kombu's channel. Its methods and their arguments are those of AMQP.
+
+A queue is either one of the cluster's task queues, or *temporary*: it then exists only in this connection's memory, and
+receives broadcasts. The exchange "" is AMQP's default, which routes to the queue that the routing key names.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -80,8 +84,8 @@ class Channel(StdChannel):  # type: ignore[misc]
     ) -> queue_declare_ok_t:
         queue = queue or f"generated.{uuid4()}"
         if temporary := self.connection.temporary_queues.get(queue):
-            return queue_declare_ok_t(queue, len(temporary.payloads), 0)
-        if passive:  # other declarations do not count, because a producer may lack the permission to read its queue
+            return queue_declare_ok_t(queue, message_count=len(temporary.payloads), consumer_count=0)
+        if passive:  # only then are the messages counted, because a producer may not be allowed to read its queue
             count = partial(queues.count, queue=self._options.task_queue(queue))
             return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
         if auto_delete or exclusive:
@@ -91,7 +95,7 @@ class Channel(StdChannel):  # type: ignore[misc]
                 f"the durable queue {queue!r} and its messages cannot expire; remove its expires and message_ttl, "
                 "or turn off event_queue_durable and control_queue_durable"
             )
-        return queue_declare_ok_t(queue, 0, 0)
+        return queue_declare_ok_t(queue, message_count=0, consumer_count=0)
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> Binding:
         return Binding(queue, routing_key or "", self.connection.exchange_types.get(exchange, "direct"))
@@ -170,7 +174,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     # Consuming
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
-        self._capacity = min(prefetch_count or CAPACITY_MAX, CAPACITY_MAX)
+        self._capacity = min(prefetch_count or CAPACITY_MAX, CAPACITY_MAX)  # a count of 0 means no limit
         self._register()
 
     def basic_consume(
@@ -216,6 +220,7 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._notify_worker(Worker.dead_letter, delivery_tag, "Celery rejected the message; see the worker's log")
 
     def _register(self) -> None:
+        """Tell the cluster which queues this channel consumes, and how many messages it may hold."""
         self._notify_worker(Worker.register, list(self._task_consumers), self._capacity)
 
     def _notify_worker(self, method: Callable[..., None], *arguments: object) -> None:
@@ -224,6 +229,7 @@ class Channel(StdChannel):  # type: ignore[misc]
             loop_thread().loop.call_soon_threadsafe(method, self._worker, *arguments)
 
     def _deliver_task(self, attempt: TaskAttempt) -> bool:
+        """Pass a message to its consumer, and return whether that was possible. Otherwise reject the message."""
         task = attempt.task
         consumer = self._task_consumers.get(task.queue)
         if consumer is None:  # it was cancelled while the message was under way
@@ -242,7 +248,7 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def _deliver_broadcast(self, consumer: Consumer, payload: bytes) -> bool:
         try:
-            message = decode(payload, self, None, is_redelivered=False)
+            message = decode(payload, self, delivery_tag=None, is_redelivered=False)
         except ValueError as error:
             log.error("broadcast skipped", queue=consumer.queue, reason=str(error))
             return False

@@ -1,5 +1,7 @@
 """The state of an unfinished chord. Every write can be repeated, so a task that runs twice counts once.
 
+A chord is a group of tasks, its *header*, and a final task, its *body*. The header is complete when count equals size.
+
 celery/chords/GROUP/size          the number of tasks in the header
 celery/chords/GROUP/count         the tasks that have finished, less those that were added to the header later
 celery/chords/GROUP/parts/TASK    the outcome of a task
@@ -34,7 +36,7 @@ class Chord:
         await client.put(f"{self.prefix}shape", shape, ttl=self.ttl)
 
     async def add_task(self, client: Client, task_id: str) -> None:
-        await self._count_once(client, f"{self.prefix}added/{task_id}", b"", -1)
+        await self._count_once(client, f"{self.prefix}added/{task_id}", value=b"", amount=-1)
 
     async def finish_task(self, client: Client, task_id: str, outcome: bytes | str) -> bool:
         """Record a task's outcome, and return whether it was the last one.
@@ -42,7 +44,7 @@ class Chord:
         A repeated call returns the same until the chord is deleted. So if a worker dies before it has sent the chord's
         body, the task's next run sends it.
         """
-        return await self._count_once(client, f"{self.prefix}parts/{task_id}", outcome, 1)
+        return await self._count_once(client, f"{self.prefix}parts/{task_id}", outcome, amount=1)
 
     async def _count_once(self, client: Client, key: str, value: bytes | str, amount: int) -> bool:
         """Create the key and add to the counter, unless the key exists. Return whether it has completed the chord."""
@@ -56,6 +58,7 @@ class Chord:
         part, count, size = cast(list[GetResult], outcome.responses[-len(reads) :])
         if size.value is None or count.value != size.value:
             return False
+        # The last task is the one whose key was written together with the counter's final value.
         return part.kvs[0].mod_revision == count.kvs[0].mod_revision
 
     async def read(self, client: Client) -> Header | None:

@@ -25,6 +25,8 @@ def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, waits_for
 
     In a task, the call outlasts any outage. After an error, Celery would acknowledge the task's message although its
     result or the next task of its chain is missing.
+
+    waits_for_room: in a task, also wait while the store is full or a quota is used up.
     """
     thread = loop_thread()
     while True:

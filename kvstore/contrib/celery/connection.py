@@ -55,7 +55,7 @@ class Connection:
             raise for_kombu(error, action) from error
 
     def temporary_queue_for(self, binding: Binding) -> TemporaryQueue | None:
-        """Return the binding's queue if it is temporary, or None if it is one of the cluster's task queues."""
+        """Return the binding's temporary queue, creating it on first use. Returns None for a task queue."""
         queue = binding.queue
         if queue not in self.auto_deleted:
             return None
@@ -82,7 +82,7 @@ class Connection:
 
     def _on_readable(self) -> None:
         start = time.monotonic()
-        while deliver := self.inbox.take(start):
+        while deliver := self.inbox.take(deadline=start):  # that has passed, so this never waits
             deliver()
             if time.monotonic() - start > TURN_SECONDS:
                 return

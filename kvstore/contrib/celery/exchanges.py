@@ -26,7 +26,7 @@ from kvstore.contrib.celery.messages import Outgoing
 from kvstore.contrib.celery.options import Options
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
-TEMPORARY_QUEUES: Final = ""  # stands for all of them in a binding
+TEMPORARY_QUEUES: Final = ""  # as a binding's queue, this stands for all temporary queues
 BROADCAST_TTL: Final = 60  # seconds; watches read the key's revisions, so this only removes unused routing keys
 
 log = Logger(__name__)
@@ -40,6 +40,8 @@ class Binding:
 
     def matches(self, routing_key: str) -> bool:
         if self.exchange_type == "topic":
+            # "*" is one word, and "#" any number of words: "task.#" matches "task" and "task.sent.eu". Each word is
+            # matched with a dot before it, so that "#" can also match nothing.
             wildcards = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
             words = [wildcards.get(word) or re.escape(f".{word}") for word in self.routing_key.split(".")]
             return re.fullmatch("".join(words), f".{routing_key}") is not None
@@ -52,7 +54,7 @@ class Binding:
 
     @property
     def common_prefix(self) -> str:
-        """The text with which all matching routing keys begin."""
+        """The text with which all matching routing keys begin, such as "task" for "task.*.eu"."""
         return "" if self.exchange_type == "fanout" else re.split(r"\.?[*#]", self.routing_key)[0]
 
 
@@ -99,6 +101,7 @@ class Exchange:
             await queues.submit(client, [message.as_task(name, payload, self.options) for name in names])
 
     async def _route(self, client: Client, routing_key: str) -> list[Binding]:
+        """Return the matching bindings. Temporary queues always match, since each filters the broadcasts itself."""
         bindings = []
         for stored in (await client.get(self._bindings, prefix=True)).kvs:
             queue, _, pattern = stored.key.decode().removeprefix(self._bindings).partition("/")

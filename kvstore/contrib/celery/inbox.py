@@ -51,11 +51,11 @@ class Inbox:
             if timeout != self._reader.gettimeout():
                 self._reader.settimeout(timeout)
             try:
-                self._reader.recv(64)
+                self._reader.recv(64)  # waits for a wake-up byte, and discards any others
             except (TimeoutError, BlockingIOError):
                 return None
             self._is_signalled = False
-            self._signal()
+            self._signal()  # keeps the socket readable if deliveries have arrived
             if timeout == 0:
                 break
         return self._deliveries.popleft() if self._deliveries else None

@@ -17,7 +17,7 @@ PRIORITY_MAX: Final = 255
 LOST_WORKERS_MAX: Final = 1000
 BACKOFF_MS: Final = 100
 BACKOFF_MAX_MS: Final = 60_000
-EARLIEST_ZONE: Final = timezone(timedelta(hours=14))
+EARLIEST_ZONE: Final = timezone(timedelta(hours=14))  # a local time comes in this zone before it does in any other
 
 
 @dataclass(slots=True)
@@ -72,6 +72,7 @@ class Outgoing:
         return priority
 
     def _start_time_ms(self) -> int:
+        """Return when the message is due, or 0 for at once. If it expires before its ETA, it is due then."""
         eta = _unix_ms(self.headers.get("eta"))
         expires = _unix_ms(self.headers.get("expires"))
         if not expires:

@@ -22,22 +22,23 @@ _unconfirmed: Final[dict[bytes, str]] = {}
 
 async def submit(client: Client, tasks: list[Task]) -> None:
     for task in tasks:
-        task.id = _unconfirmed_id(task) or task.id or new_id()
+        task.id = _take_unconfirmed_id(task) or task.id or new_id()
     try:
         await client.tasks.submit(tasks)
     except ClientError:
         for task in tasks:
             _unconfirmed[_digest(task)] = task.id
         while len(_unconfirmed) > UNCONFIRMED_MAX:
-            del _unconfirmed[next(iter(_unconfirmed))]
+            del _unconfirmed[next(iter(_unconfirmed))]  # the oldest
         raise
 
 
-def _unconfirmed_id(task: Task) -> str:
+def _take_unconfirmed_id(task: Task) -> str:
+    """Remove and return the id of an equal task whose submission has failed. Returns "" if none is recent."""
     if not _unconfirmed:
         return ""
     id_ = _unconfirmed.pop(_digest(task), "")
-    return id_ if is_generated(id_, REPUBLISH_SECONDS * 10**9) else ""
+    return id_ if is_generated(id_, age_ns_max=REPUBLISH_SECONDS * 10**9) else ""
 
 
 def _digest(task: Task) -> bytes:
@@ -46,7 +47,7 @@ def _digest(task: Task) -> bytes:
 
 async def count(client: Client, queue: str) -> tuple[int, int]:
     """Return the numbers of a queue's due messages and of its consumers."""
-    for info in await client.tasks.queues(queue):
+    for info in await client.tasks.queues(queue):  # the list is empty if the cluster does not know the queue
         return info.waiting, info.workers
     return 0, 0
 

@@ -23,16 +23,18 @@ Arrival: TypeAlias = tuple[bytes, bytes] | ClientError  # a key with its value, 
 INTERVAL_SECONDS: Final = 0.5
 READ_BATCH: Final = 64  # below the limit on the operations of a transaction
 READ_SECONDS_MIN: Final = 1.0  # however short a timeout is, it must find a result that exists
-WATCHES_MAX: Final = 64  # a caller that waits for more results watches all of them, and skips those of others
+WATCHES_MAX: Final = 64  # for more keys, one watch covers their common prefix
+NOT_READ: Final = 0  # in place of a revision: the keys' current values have yet to be read
 
 
 async def read(client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes], int]:
     """Return the values of the keys that exist, and a revision that is no newer than any of the reads."""
     values = {}
-    revision = 0
+    revision = NOT_READ
     for start in range(0, len(keys), READ_BATCH):
         batch = await client.txn(then=[txn.get(key) for key in keys[start : start + READ_BATCH]])
-        revision = revision or batch.header.revision
+        if revision == NOT_READ:
+            revision = batch.header.revision
         for response in batch.responses:
             for stored in cast(GetResult, response).kvs:
                 values[stored.key] = stored.value
@@ -43,10 +45,11 @@ async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | N
     """Write the key unless it has changed after `revision`. Otherwise return its current state."""
     request = KeysTxnRequest()
     request.compare.add(key=key, target=Compare.MOD, result=Compare.LESS, mod_revision=revision + 1)
+    # `txn.put` returns etcd's message or kvstore's, depending on the TTL. Either encoding fits this field.
     request.success.add().request_put.MergeFromString(txn.put(key, value, ttl=ttl).SerializeToString())
     request.failure.add().request_range.key = key
     # The comparison makes a repeat harmless. With `Client.txn`, every member would also store an idempotency key.
-    response = await client._calls.repeat_without_key(lambda endpoint: endpoint.keys.Txn, request, None)
+    response = await client._calls.repeat_without_key(lambda endpoint: endpoint.keys.Txn, request, timeout=None)
     if response.succeeded:
         return None
     return GetResult.of(response.responses[0].response_range).kvs[0]
@@ -88,17 +91,17 @@ def updates(
 
 
 async def _first_read(client: Client, keys: Sequence[bytes], timeout: float | None) -> tuple[dict[bytes, bytes], int]:
-    """Like `read`, but return no values and the revision 0 if the cluster does not respond in time."""
+    """Like `read`, but return no values and NOT_READ if the cluster does not respond in time."""
     seconds = None if timeout is None else max(timeout, READ_SECONDS_MIN)
     try:
         async with asyncio.timeout(seconds):
             return await read(client, keys)
     except TimeoutError:
-        return {}, 0
+        return {}, NOT_READ
     except ClientError as error:
         if not is_outage(error):
             raise
-        return {}, 0
+        return {}, NOT_READ
 
 
 def _next_update(arrivals: queue.Queue[Arrival], seconds: float) -> tuple[bytes, bytes] | None:
@@ -113,7 +116,7 @@ def _next_update(arrivals: queue.Queue[Arrival], seconds: float) -> tuple[bytes,
 
 
 async def _follow(client: Client, keys: Sequence[bytes], revision: int, receive: Callable[[Arrival], None]) -> None:
-    """Pass on what is written to the keys after `revision`, through any outage. With 0, begin with their values."""
+    """Pass on the keys' writes after `revision`, through any outage. With NOT_READ, begin with their values."""
     groups = [keys] if len(keys) > WATCHES_MAX else [[key] for key in keys]
     await asyncio.gather(*[_watch(client, group, revision, receive) for group in groups])
 
@@ -123,7 +126,7 @@ async def _watch(client: Client, keys: Sequence[bytes], revision: int, receive: 
     prefix = os.path.commonprefix(keys)  # noqa: RUF071 (these are not paths)
     while True:
         try:
-            if not revision:
+            if revision == NOT_READ:
                 values, revision = await read(client, keys)
                 for item in values.items():
                     receive(item)
@@ -135,5 +138,5 @@ async def _watch(client: Client, keys: Sequence[bytes], revision: int, receive: 
             if not (is_outage(error) or isinstance(error, Compacted)):
                 receive(error)
                 return
-        revision = 0
+        revision = NOT_READ
         await asyncio.sleep(RETRY_SECONDS)

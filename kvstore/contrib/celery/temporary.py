@@ -28,8 +28,11 @@ class TemporaryQueue:
         self._listeners: dict[tuple[Exchange, Binding], Future[None]] = {}
 
     async def bind(self, client: Client, exchange: Exchange, binding: Binding) -> None:
+        """Mark the exchange as having temporary queues, so that publishers broadcast, and watch those broadcasts."""
         if (exchange, binding) not in self._listeners:
-            revision = await exchange.bind(client, Binding(TEMPORARY_QUEUES, "", binding.exchange_type))
+            revision = await exchange.bind(
+                client, Binding(TEMPORARY_QUEUES, routing_key="", exchange_type=binding.exchange_type)
+            )
             listening = self._listen(client, exchange, binding, revision)
             # Unlike a task, this future can be cancelled from the connection's thread.
             self._listeners[exchange, binding] = asyncio.run_coroutine_threadsafe(listening, asyncio.get_running_loop())
@@ -52,6 +55,7 @@ class TemporaryQueue:
         self._inbox.put(self._deliver)
 
     def set_consumer(self, consumer: Callable[[bytes], bool] | None) -> None:
+        """Set or remove the consumer, and offer the waiting messages again."""
         self._consumer = consumer
         for _ in range(len(self.payloads)):
             self._inbox.put(self._deliver)

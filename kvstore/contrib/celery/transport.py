@@ -25,7 +25,7 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        if client.alt:
+        if client.alt:  # Kombu's failover URLs; `client` is Kombu's own `Connection`
             raise ValueError("broker_url must be one URL that lists the members, as in kvstore://HOST:PORT,HOST:PORT")
         if client.ssl:
             raise ValueError("broker_use_ssl does not apply to kvstore; use kvstores://HOST:PORT?cacert=PATH")

@@ -33,6 +33,7 @@ log = Logger(__name__)
 class Worker:
     """Puts a call of `deliver` into the inbox for each message, and reports what the consumer does with it."""
 
+    # `start` sets these.
     _queues: list[str]
     _stream: WorkStream
     _reading: asyncio.Task[None]
@@ -45,7 +46,8 @@ class Worker:
         self._session = Session(client, ttl, outlasts_outages=True)
         self._unacknowledged: dict[str, TaskAttempt] = {}  # by task id
         self._acks: list[tuple[str, int]] = []  # the ids and tokens that the cluster has not confirmed yet
-        # A new stream resends attempts, and may do so while their acknowledgements are under way.
+        # A new stream resends attempts, and may do so while their acknowledgements are under way. So this
+        # keeps the fencing tokens of the messages that were last acknowledged or rejected.
         self._settled: OrderedDict[int, None] = OrderedDict()
         self._reports: set[asyncio.Task[None]] = set()
         self._is_in_outage = False
@@ -62,6 +64,7 @@ class Worker:
         self._stream.set_capacity(capacity if queues else 0, queues)
 
     def _log_outage(self, error: ClientError | None) -> None:
+        """Log the start of an outage, or its end if `error` is None."""
         if error is not None and not self._is_in_outage:
             log.warning("cluster is unreachable; retrying", reason=error.message)
         elif error is None and self._is_in_outage:
@@ -102,7 +105,7 @@ class Worker:
     def acknowledge(self, id_: str) -> None:
         if id_ in self._unacknowledged:
             self._acks.append((id_, self._settle(id_)))
-            if len(self._acks) == 1:
+            if len(self._acks) == 1:  # otherwise `_send_acks` is running, and takes this one too
                 self._start_report(self._send_acks())
 
     async def _send_acks(self) -> None:
@@ -151,7 +154,7 @@ class Worker:
 
     async def close(self) -> None:
         """Send the outstanding acknowledgements, and return all other messages to their queues."""
-        self.register([], 0)
+        self.register(queues=[], capacity=0)
         for id_ in list(self._unacknowledged):
             self.requeue(id_, is_leaving=True)
         try:
@@ -167,5 +170,5 @@ class Worker:
 def _revoke(payload: bytes) -> bool:
     """Tell Celery to skip the task of a cancelled message, since Kombu has no way to take a message back."""
     with suppress(ValueError, KeyError):  # the message is not a task
-        revoked.add(decode(payload, None, None, is_redelivered=False).headers["id"])
-    return False
+        revoked.add(decode(payload, channel=None, delivery_tag=None, is_redelivered=False).headers["id"])
+    return False  # tells the inbox's reader that no consumer has received a message

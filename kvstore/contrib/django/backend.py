@@ -1,4 +1,7 @@
-"""The task backend, which enqueues tasks and reads their results."""
+"""The task backend, which enqueues tasks and reads their results.
+
+Here a `task` is Django's object, a `message` is the kvstore task that carries it, and a `Run` records one attempt.
+"""
 
 import json
 import math
@@ -43,7 +46,7 @@ from kvstore.tasks.options import task_template
 T = TypeVar("T")
 
 APP: Final = "kvstore.contrib.django"
-FINISHED: Final = {"done": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}
+FINISHED: Final = {"done": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}  # Django's status for each state
 
 
 class KvstoreBackend(BaseTaskBackend):
@@ -103,7 +106,7 @@ class KvstoreBackend(BaseTaskBackend):
             problems.append(checks.Error("The command kvstore_worker is not installed.", hint=hint, id="kvstore.E001"))
         try:
             options = Options(self.alias, self.options)
-            self._declare_schedules(options.new_app())
+            self._declare_schedules(options.new_app())  # only to validate them
             for other in task_backends.all():
                 if not isinstance(other, KvstoreBackend):
                     continue
@@ -114,7 +117,7 @@ class KvstoreBackend(BaseTaskBackend):
             problems.append(checks.Error(str(error), id="kvstore.E002"))
         for queue in self.queues:
             try:
-                task_template("", {"queue": queue})
+                task_template("", {"queue": queue})  # validates the name
             except InvalidOption as error:
                 problems.append(checks.Error(f"TASKS[{self.alias!r}]['QUEUES']: {error}", id="kvstore.E003"))
         return problems
@@ -149,6 +152,7 @@ class KvstoreBackend(BaseTaskBackend):
     def _prepare(
         self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "tuple[Task, base.TaskResult[T]]":
+        """Return the message to submit, and a result that shows the arguments as a worker will decode them."""
         task = _with_absolute_time(task)
         message = self._message(task, args, kwargs, enqueued_at=time.time())
         stored_args, keywords = json.loads(message.payload)
@@ -162,7 +166,7 @@ class KvstoreBackend(BaseTaskBackend):
         options = self.settings.task.copy()
         priority = int(task.priority)
         options["queue"] = task.queue_name
-        options["priority"] = priority - base.TASK_MIN_PRIORITY
+        options["priority"] = priority - base.TASK_MIN_PRIORITY  # Django's may be negative, and kvstore's start at 0
 
         run_after = None
         if task.run_after is not None:
@@ -171,7 +175,7 @@ class KvstoreBackend(BaseTaskBackend):
                 problem = f"run_after must be before December 2069, not {task.run_after}"
                 raise also_as(InvalidTask, InvalidOption(problem))
             if run_after > time.time():
-                options["start_time"] = math.ceil(1000 * run_after) / 1000
+                options["start_time"] = math.ceil(1000 * run_after) / 1000  # rounded up, so it never starts early
 
         enqueued = Enqueued(self.alias, enqueued_at, task.queue_name, priority, run_after, options.get("retries"))
         keywords = {**normalize_json(kwargs), records.ENQUEUED: asdict(enqueued)}
@@ -195,6 +199,7 @@ class KvstoreBackend(BaseTaskBackend):
             raise also_as(InvalidTask, error) from None
 
     async def _read(self, id_: str) -> tuple[TaskInfo, list[Run]]:
+        """Return a task and its attempts. Those of a completed task are in its result instead."""
         client = self.settings.client
         runs = []
         try:
@@ -214,7 +219,7 @@ class KvstoreBackend(BaseTaskBackend):
             task = records.find_task(info.name, info.id)
             args, keywords = json.loads(info.payload or b"[[], {}]")
         except (ImportError, SuspiciousOperation, TypeError, ValueError) as error:
-            if f'"{records.ENQUEUED}":'.encode() in info.payload:
+            if f'"{records.ENQUEUED}":'.encode() in info.payload:  # Django has enqueued it
                 raise  # the task exists but its code is missing, so "does not exist" would mislead
             raise also_as(exceptions.TaskResultDoesNotExist, error) from error
         enqueued, kwargs = records.split(self.alias, keywords)

@@ -41,18 +41,19 @@ class Options:
         self.name = str(values.get("name", ""))  # the owner of the schedules
         self.schedules = values.get("schedules", {})
         self.task = cast(TaskOptions, {name: values[name] for name in TASK_OPTIONS if name in values})
-        self._client = {name: values[name] for name in CLIENT_OPTIONS if name in values}
+        self._client_options = {name: values[name] for name in CLIENT_OPTIONS if name in values}
 
         try:
             self._check_backend_options()
             self._endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
             task_template("", self.task)  # validates the task options
             if "timeout" in values:
-                self._client["timeout"] = duration_ms("timeout", values["timeout"]) / 1000
+                self._client_options["timeout"] = duration_ms("timeout", values["timeout"]) / 1000
             self._app = self._shared_app()
         except (ValueError, TypeError) as error:
             raise ImproperlyConfigured(f"{where}: {error}") from None
 
+        # How long the records of attempts are needed. Without `keep`, that is as long as a dead-lettered task stays.
         keep_seconds = duration_ms("keep", values.get("keep", 0)) / 1000
         self.keep_seconds = keep_seconds or FAILED_KEEP_SECONDS
 
@@ -65,11 +66,11 @@ class Options:
             raise ValueError("schedules need an owner; add a 'name' that is unique in the cluster")
 
     def _shared_app(self) -> App:
-        key = repr((self._endpoints, self._client))
+        key = repr((self._endpoints, self._client_options))
         if key not in _APPS:
             check_endpoints(self._endpoints)
-            if "tls" in self._client:
-                check_tls(self._client["tls"])
+            if "tls" in self._client_options:
+                check_tls(self._client_options["tls"])
             _APPS[key] = self.new_app()
         return _APPS[key]
 
@@ -78,7 +79,7 @@ class Options:
         return self._endpoints == other._endpoints and self.prefix != other.prefix
 
     def new_app(self) -> App:
-        return App(self._endpoints, name=self.name, **self._client)
+        return App(self._endpoints, name=self.name, **self._client_options)
 
     @property
     def client(self) -> Client:

@@ -88,6 +88,7 @@ class _Functions(dict[str, TaskFunction[..., Any]]):
         self._backend = backend
 
     def __contains__(self, name: object) -> bool:
+        """Try to import an unknown task, and return whether the task is available."""
         if isinstance(name, str) and not super().__contains__(name):
             try:
                 task = records.find_task(name, name)
@@ -106,6 +107,7 @@ class _Function:
         self._task = task
 
     def run(self, /, *args: Any, **keywords: Any) -> Any:
+        """Run one attempt, record it, and send Django's signals. Returns the value with the records of all attempts."""
         attempt = current()
         sender = type(self._backend)
         enqueued, kwargs = records.split(self._backend.alias, keywords)
@@ -181,7 +183,7 @@ class _Runs:
         self._options = options
         self._attempt = attempt
         self._prefix = django_prefix(attempt.id, options.prefix)
-        self._key = f"{self._prefix}{attempt.token:016x}"
+        self._key = f"{self._prefix}{attempt.token:016x}"  # fencing tokens grow, so the keys sort by attempt
         self._is_saved = False
         self.all = [Run(f"{socket.gethostname()[:50]}:{os.getpid()}", time.time())]
         loop_thread().run(self._save())
@@ -197,11 +199,14 @@ class _Runs:
         return records.shortened(self.all)
 
     async def _save(self) -> None:
-        """Store the current run. An error is only logged, because failed bookkeeping must not fail the task."""
+        """Store the current attempt, which is the last of `all`, and load the earlier ones into `all`.
+
+        An error is only logged, because failed bookkeeping must not fail the task.
+        """
         ttl = self._options.keep_seconds + RUN_SLACK_SECONDS
         put = txn.put(self._key, json.dumps(asdict(self.all[-1])), ttl=ttl)
         try:
-            result = await self._options.client.txn(then=[txn.get(self._prefix, self._key), put])
+            result = await self._options.client.txn(then=[txn.get(self._prefix, range_end=self._key), put])
         except ClientError as error:
             log.warning("could not record task attempt", task=self._attempt.id, reason=error.message)
             return

@@ -24,8 +24,9 @@ PART_BYTES: Final = 512 * 1024  # larger log entries would delay other clients' 
 PART_BYTES_MIN: Final = 2048
 UPLOAD_SECONDS: Final = 600.0
 
-_WHOLE: Final = b"="
-_SPLIT: Final = b">"
+# The first byte of a record
+_WHOLE: Final = b"="  # =VALUE
+_SPLIT: Final = b">"  # >UPLOAD/ COUNT, where UPLOAD is a random id and COUNT the number of parts
 
 
 class Records:
@@ -56,12 +57,13 @@ class Records:
     async def _resolve(self, record: KeyValue) -> tuple[bytes | None, int]:
         """Return a record's value and revision. If it is replaced while its parts are read, follow the new record."""
         if record.value.startswith(_WHOLE):
-            return record.value[1:], record.mod_revision
+            return record.value.removeprefix(_WHOLE), record.mod_revision
         path = record.key.removeprefix(self._records)
-        upload, count = record.value[1:].split()
+        upload, count = record.value[len(_SPLIT) :].split()
         parts = [part.value async for part in Scan(self._client, self._parts + path + upload, expected=8)]
         if len(parts) == int(count):
             return b"".join(parts), record.mod_revision
+        # Parts are missing, which is normal only if the record has been replaced or deleted meanwhile.
         current = await self._client.get(record.key)
         if current.value == record.value:
             raise DataLoss(
@@ -78,43 +80,44 @@ class Records:
 
         The record is not written if another writer or a deletion has removed the uploaded parts meanwhile.
 
-        revision: write only if the record still has this revision.
+        revision: write only if the record still has this revision. 0 requires that there is no record.
         also: operations that take effect together with the write.
         """
-        size = min(len(value), PART_BYTES)
+        part_bytes = min(len(value), PART_BYTES)
         while True:
             try:
-                return await self._write(path, value, size, revision, also)
+                return await self._write(path, value, part_bytes, revision, also)
             except RequestTooLarge:  # the members have a low --max-request-bytes, or the keys are very long
-                size //= 2
-                if size < PART_BYTES_MIN:
+                part_bytes //= 2
+                if part_bytes < PART_BYTES_MIN:
                     raise
 
     async def _write(
-        self, path: bytes, value: bytes, size: int, revision: int | None, also: Sequence[txn.Request]
+        self, path: bytes, value: bytes, part_bytes: int, revision: int | None, also: Sequence[txn.Request]
     ) -> bool:
         key = self._records + path
         parts = self._parts + path
-        when = [] if revision is None else [txn.mod_revision(key).equals(revision)]
-        if len(value) <= size:
+        conditions = [] if revision is None else [txn.mod_revision(key).equals(revision)]
+        if len(value) <= part_bytes:
             then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(parts, prefix=True), *also]
-            return (await self._client.txn(when, then)).succeeded
+            return (await self._client.txn(conditions, then)).succeeded
 
         upload = uuid4().hex.encode() + b"/"
-        record = b"%b%b %d" % (_SPLIT, upload, ceil(len(value) / size))
+        record = b"%b%b %d" % (_SPLIT, upload, ceil(len(value) / part_bytes))
         discard = [txn.delete(parts + upload, prefix=True)]
         try:
-            keys = await self._upload(parts + upload, value, size)
+            keys = await self._upload(parts + upload, value, part_bytes)
             # It is enough to check the first part: it expires before the others, and a deletion removes all parts.
-            when.append(txn.version(keys[0]).greater(0))
+            conditions.append(txn.version(keys[0]).greater(0))
             then = [
                 txn.put(key, record),
+                # Delete the parts of all other uploads, which sort before or after this one.
                 txn.delete(parts, parts + upload),
                 txn.delete(prefix_end(parts + upload), prefix_end(parts)),
-                _nested([txn.expire(part, None) for part in keys]),
+                _nested([txn.expire(part, ttl=None) for part in keys]),
                 *also,
             ]
-            return (await self._client.txn(when, then, discard)).succeeded
+            return (await self._client.txn(conditions, then, discard)).succeeded
         except Unavailable:
             raise  # trying to delete the parts would only delay the error
         except ClientError:
@@ -123,12 +126,12 @@ class Records:
                 await self._client.txn([txn.value(key).equals(record)], otherwise=discard)
             raise
 
-    async def _upload(self, prefix: bytes, value: bytes, size: int) -> list[bytes]:
+    async def _upload(self, prefix: bytes, value: bytes, part_bytes: int) -> list[bytes]:
         keys = []
         deadline = monotonic() + UPLOAD_SECONDS
-        for number, start in enumerate(range(0, len(value), size)):
+        for number, start in enumerate(range(0, len(value), part_bytes)):
             keys.append(b"%b%08d" % (prefix, number))
-            await self._client.put(keys[-1], value[start : start + size], ttl=UPLOAD_SECONDS)
+            await self._client.put(keys[-1], value[start : start + part_bytes], ttl=UPLOAD_SECONDS)
             if monotonic() > deadline:  # the first part has expired, and another attempt would be as slow
                 raise DeadlineExceeded(f"could not upload {len(value)} bytes within {UPLOAD_SECONDS:g} seconds")
         return keys

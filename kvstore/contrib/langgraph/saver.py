@@ -127,10 +127,13 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
 
     def get_next_version(self, current: str | int | None, channel: None) -> str:
         """Return a version in the format of LangGraph's own checkpointers, so that their checkpoints can be copied."""
-        number = int(str(current or 0).partition(".")[0])
-        return f"{number + 1:032}.{randbelow(10**16):016}"
+        counter, _, _random = str(current or 0).partition(".")  # a version is COUNTER.RANDOM
+        return f"{int(counter) + 1:032}.{randbelow(10**16):016}"
+
+    # The next four methods return a call, which a blocking or an asynchronous method then runs.
 
     def _get(self, config: RunnableConfig) -> Callable[[Threads], Awaitable[Saved | None]]:
+        """Read the checkpoint that the config names, or the newest one if it names none."""
         address = _address(config, _checkpoint_id(config) or "")
         if address.id:
             return lambda threads: threads.get(address)
@@ -162,6 +165,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task: str, task_path: str
     ) -> Change:
         address = _address(config, str(config["configurable"]["checkpoint_id"]))
+        # LangGraph gives special channels, such as that of errors, fixed negative positions.
         encoded = [
             Write(task_path, task, WRITES_IDX_MAP.get(channel, position), channel, self.serde.dumps_typed(value))
             for position, (channel, value) in enumerate(writes)
@@ -176,6 +180,7 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
 
     def _encode(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> State:
         metadata = get_checkpoint_metadata(config, metadata)
+        # A delta channel's value is not in every checkpoint. LangGraph rebuilds it from the writes of the ancestors.
         deltas = metadata.get("counters_since_delta_snapshot") or {}
         return State(
             checkpoint=self.serde.dumps_typed(checkpoint),

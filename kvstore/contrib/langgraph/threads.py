@@ -1,4 +1,4 @@
-"""Where the checkpoints of threads are stored. Values are already serialized here.
+"""Where the checkpoints of LangGraph's threads (its conversations) are stored. Values are already serialized here.
 
     records/THREAD/NAMESPACE/ID/state/          a checkpoint (see records.py)
     records/THREAD/NAMESPACE/ID/pending/TASK/   all writes of one task
@@ -23,7 +23,7 @@ from kvstore.contrib.langgraph.records import Records
 Serialized: TypeAlias = tuple[str, bytes]  # a type and data, from LangGraph's serializer
 
 SUMMARY_METADATA_BYTES: Final = 4096
-_INVERTED: Final = bytes(range(255, -1, -1))
+_INVERTED: Final = bytes(range(255, -1, -1))  # a table that translates each byte B to 255 - B
 _STATE: Final = b"state/"
 _PENDING: Final = b"pending/"
 
@@ -108,9 +108,9 @@ class Threads:
         """
         path = address.path + _PENDING + folder(task)
         stored = None  # assume that nothing is stored yet, since most tasks write only once
-        revision = 0
+        revision = 0  # that of a record which does not exist
         while True:
-            merged = _merge(_writes(stored), writes)
+            merged = _merge(_decode_writes(stored), writes)
             value = packb([tuple(write) for write in merged])
             if not merged or value == stored:
                 return
@@ -125,9 +125,9 @@ class Threads:
         state = values.pop(address.path + _STATE, None)
         if state is None:
             return None
-        writes = [write for value in values.values() for write in _writes(value)]
+        writes = [write for value in values.values() for write in _decode_writes(value)]
         writes.sort(key=lambda write: (write.task_path, write.task, write.position))
-        return Saved(address, State(*_fields(unpackb(state))), writes)
+        return Saved(address, State(*_restore_tuples(unpackb(state))), writes)
 
     async def find(self, query: Query) -> AsyncIterator[Saved]:
         """Yield checkpoints thread by thread, and the newest of a thread first."""
@@ -136,6 +136,7 @@ class Threads:
 
         count = 0
         async for address, summary in self._summaries(query):
+            # A summary can rule a checkpoint out without reading it, unless its metadata was too large to include.
             if summary.metadata and not query.matches_metadata(summary.metadata):
                 continue
             saved = await self.get(address)
@@ -172,7 +173,7 @@ class Threads:
         """Delete old checkpoints. Keep each namespace's latest one, and the ancestors that its delta channels need."""
         for thread in threads:
             addresses = [address async for address, _ in self._summaries(Query(thread))]
-            latest = {address.namespace: address for address in reversed(addresses)}
+            latest = {address.namespace: address for address in reversed(addresses)}  # the newest is set last
             kept = {needed for address in latest.values() async for needed in self._needed_by(address)}
             await map_concurrently(self._delete, [address for address in addresses if address not in kept])
 
@@ -205,6 +206,7 @@ class Threads:
 
     async def _summaries(self, query: Query) -> AsyncIterator[tuple[Address, Summary]]:
         """Yield the index entries that match the query's thread, namespace, id and `before`."""
+        # Choose the index and the range that fit the query best. `matches_address` checks the rest.
         index = self._by_thread
         prefix = self._by_thread
         start = b""
@@ -215,7 +217,7 @@ class Threads:
                 index = self._by_namespace
                 prefix = self._by_namespace + folder(query.thread, query.namespace)
             if query.before is not None:
-                start = prefix_end(prefix + _descending(query.before))
+                start = prefix_end(prefix + _descending(query.before))  # older checkpoints sort after it
             if query.id is not None:
                 prefix += _descending(query.id)
 
@@ -227,7 +229,7 @@ class Threads:
                 thread, namespace, id_ = segments
             address = Address(text_of(thread), text_of(namespace), _id_of(id_))
             if query.matches_address(address):
-                yield address, Summary(*_fields(unpackb(entry.value)))
+                yield address, Summary(*_restore_tuples(unpackb(entry.value)))
 
 
 def _descending(id_: str) -> bytes:
@@ -236,16 +238,16 @@ def _descending(id_: str) -> bytes:
 
 
 def _id_of(encoded: bytes) -> str:
-    return bytes.fromhex(encoded[:-1].decode()).translate(_INVERTED).decode()
+    return bytes.fromhex(encoded.removesuffix(b"~").decode()).translate(_INVERTED).decode()
 
 
-def _fields(decoded: list[Any]) -> list[Any]:
+def _restore_tuples(decoded: list[Any]) -> list[Any]:
     """Restore the tuples among decoded fields, because msgpack has only lists."""
     return [tuple(field) if isinstance(field, list) else field for field in decoded]
 
 
-def _writes(value: bytes | None) -> list[Write]:
-    return [Write(*_fields(write)) for write in unpackb(value)] if value else []
+def _decode_writes(value: bytes | None) -> list[Write]:
+    return [Write(*_restore_tuples(write)) for write in unpackb(value)] if value else []
 
 
 def _merge(stored: Sequence[Write], new: Sequence[Write]) -> list[Write]:

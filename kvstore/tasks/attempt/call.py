@@ -26,9 +26,9 @@ class Call:
     function: TaskFunction[..., Any]
     attempt: Attempt
     payload: bytes
-    results: Sequence[GroupResult]
+    results: Sequence[GroupResult]  # for the final task of a group: the results of the other tasks
     context: Context | None = None  # the context variables inside the task hooks, for the outcome hooks
-    is_result_invalid: bool = False
+    is_result_invalid: bool = False  # kept here, because a hook may replace the exception of `_encode`
 
     def run(self) -> Outcome:
         """Call an ordinary function."""
@@ -81,6 +81,7 @@ class Call:
         return function() if limit is None else limit.run_async(function)
 
     def _encode(self, result: object) -> bytes:
+        """Encode the function's result. If that fails, set `is_result_invalid` and raise."""
         try:
             return self.function.encode_result(result)
         except (TypeError, ValueError):

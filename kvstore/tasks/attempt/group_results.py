@@ -1,4 +1,9 @@
-"""Reads the results of a group for its final task."""
+"""Reads the results of a group for its final task.
+
+A member of a group has either an id that the user has chosen, or one that begins with the final task's id and a slash.
+If another queue already uses an id, the cluster stores the task as `kvstore/id/QUEUE_HASH/ID`. `asked_id` removes that
+prefix again.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -31,7 +36,7 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
     def add_if_member(task: TaskInfo) -> None:
         id_ = asked_id(task.id)
         has_member_id = id_ in user_ids or id_.startswith(prefix_of_derived)
-        if has_member_id and task.then == last.id:
+        if has_member_id and task.then == last.id:  # `then` names the task's final task
             results[id_] = _result(task)
 
     async for task in _read_by_id(tasks, list(chosen.values())):
@@ -46,7 +51,7 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
         missing = next(id_ for id_ in ids if id_ not in results)
         await _raise_if_hidden(tasks, missing)
 
-    order = ids if chosen else sorted(results)
+    order = ids if chosen else sorted(results)  # derived ids sort in the order of submission
     return [results[id_] for id_ in order if id_ in results]
 
 
@@ -65,7 +70,7 @@ async def _read_by_id(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[Tas
 
 async def _read_by_prefix(tasks: TaskCalls, prefix: str) -> AsyncIterator[TaskInfo]:
     after = prefix
-    while after:
+    while after:  # it is empty after the last page
         page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
         for task in page:
             yield task
@@ -75,7 +80,7 @@ async def _raise_if_hidden(tasks: TaskCalls, id_: str) -> None:
     """Raise PermissionError if a task exists although it was not listed."""
     try:
         with suppress(PermissionDenied):
-            await tasks.get(id_)
+            await tasks.get(id_)  # only to see whether it raises NotFound
     except NotFound:
         return  # a group that was created with the low-level API does not derive its ids from the final task's id
     raise PermissionError(f"the group's result {id_} is in a queue that this worker may not read")

@@ -32,10 +32,10 @@ class Failure:
 
     error: str
     traceback: str = ""  # the long form of `error`, for the log
-    is_final: bool = False
-    is_released: bool = False
-    is_leaving: bool = False
-    delay: float | None = None
+    is_final: bool = False  # dead-letter the task, whatever retries it has left
+    is_released: bool = False  # put the task back without using up a retry
+    is_leaving: bool = False  # the worker is stopping
+    delay: float | None = None  # the seconds before the next attempt; None leaves that to the cluster
     is_requested: bool = False  # the task raised `Retry`
     is_throttled: bool = False  # put the task back with a backoff, as after `RateLimited` or `NoSpace`
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
@@ -64,7 +64,8 @@ class Failure:
     @property
     def summary(self) -> str:
         """The last line of the error, which names the exception if the error is a traceback."""
-        return self.error.rstrip().rpartition("\n")[2]
+        _, _, last_line = self.error.rstrip().rpartition("\n")
+        return last_line
 
 
 Outcome: TypeAlias = Success | Failure

@@ -27,8 +27,8 @@ def on_stop_signals(handler: Callable[[], object]) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def reset() -> None:
-        if os.getppid() == worker_pid:
-            signal.set_wakeup_fd(-1)
+        if os.getppid() == worker_pid:  # later descendants keep the handlers that their own parent has set
+            signal.set_wakeup_fd(-1)  # the child's signals must not wake the parent's event loop
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.signal(signal.SIGINT, signal.default_int_handler)
         unblock()

@@ -35,7 +35,7 @@ class TimeLimit:
                 _release_logging_locks()
 
     async def run_async(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Call a coroutine function, which `expire` cancels. Within `run`, that replaces the exception."""
+        """Call a coroutine function, which `expire` cancels. Inside `run`, it is cancelled instead of interrupted."""
         task = asyncio.current_task()
         assert task is not None
         try:

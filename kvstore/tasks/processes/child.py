@@ -1,4 +1,7 @@
-"""A child process as its worker sees it. child_main.py is the other side."""
+"""A child process as its worker sees it. child_main.py is the other side.
+
+The worker starts a *guard* process (guard.py), which forks the child. Signals and the exit code go through the guard.
+"""
 
 import asyncio
 import os
@@ -31,12 +34,12 @@ class Child:
 
     def __init__(self, setup: Setup) -> None:
         self.attempts = 0
-        self.memory = 0
+        self.memory = 0  # the child's resident bytes after its last attempt
         self.is_ready = False  # the child has responded to the last request, and can take another
         self._is_interrupted = False
         self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._unsent = encode(setup)
+        self._unsent = encode(setup)  # it goes out with the first request, since a constructor cannot await
         arguments = [str(os.getpid()), str(child_socket.fileno()), *map(str, sys.path)]
         self._output = ChildOutput()
         with child_socket, closing(self._output):
@@ -135,8 +138,14 @@ class Child:
 
     async def _died(self) -> Failure:
         code = await self._exit_code()
-        number = -code if code < 0 else code - guard.SIGNALLED
-        cause = f"signal {signal.Signals(number).name}" if number in list(signal.Signals) else f"exit code {code}"
+        # A negative code means that a signal has killed the guard. For the child, the guard adds SIGNALLED to the
+        # signal.
+        signal_number = -code if code < 0 else code - guard.SIGNALLED
+        cause = (
+            f"signal {signal.Signals(signal_number).name}"
+            if signal_number in list(signal.Signals)
+            else f"exit code {code}"
+        )
         return Failure(f"the task's child process exited unexpectedly, with {cause}", kind="crashed")
 
     async def _send(self, message: object) -> None:

@@ -45,7 +45,7 @@ from kvstore.tasks.workflows.cache import RunCache
 
 def serve(descriptor: int) -> None:
     """Run attempts until the worker closes the socket."""
-    on_stop_signals(lambda: None)
+    on_stop_signals(lambda: None)  # only the worker decides when its child stops
     os.set_inheritable(descriptor, False)
     with suppress(EOFError, ConnectionError), socket.socket(fileno=descriptor) as connection:
         _Server(connection).serve()
@@ -62,7 +62,7 @@ class _Server:
         self._loader: Loader | None = None
         self._app: App | None = None
         self._functions: dict[str, TaskFunction[..., Any]] = {}
-        self._stack = ExitStack()
+        self._stack = ExitStack()  # the process hooks, which stay entered until the child exits
         self._run_cache = RunCache()
         self._loop = asyncio.Runner()  # one event loop for all attempts, so that their connections stay usable
 
@@ -83,7 +83,7 @@ class _Server:
         except BaseException as error:
             self._send(pack_outcome(Failure.of(error)))
             return
-        self._send(None)
+        self._send(None)  # the function is loaded
 
         run: Run = self._receive()
         attempt = self._new_attempt(app, load.name, run)
@@ -106,7 +106,7 @@ class _Server:
         attempt.failure = FailedTask.of(task)
         attempt._limits = run.limits
         attempt._task = task
-        attempt._is_stopping = self._has_message
+        attempt._is_stopping = self._has_message  # during a run, the worker sends nothing but `Stopping`
         attempt._run_cache = self._run_cache
         if task.run_timeout_ms:
             _interrupt_on_signal(attempt)
@@ -120,6 +120,7 @@ class _Server:
         return context.run(call.run)
 
     def _load(self, load: Load) -> tuple[App, TaskFunction[..., Any]]:
+        """Import a function. The first call also prepares the process, and enters the app's process hooks."""
         if self._loader is None:
             self._prepare()
             self._loader = Loader(
@@ -139,6 +140,7 @@ class _Server:
         return self._app, function
 
     def _prepare(self) -> None:
+        """Run the initializer, and reproduce the worker's main module as `multiprocessing` would."""
         label_records()
         if initializer := pickle.loads(self._setup.initializer):
             initializer()
@@ -180,4 +182,5 @@ def _resident_bytes() -> int:
     if sys.platform != "linux":
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # the peak, which macOS reports in bytes
     with open("/proc/self/statm") as file:
-        return int(file.read().split()[1]) * resource.getpagesize()
+        _total_pages, resident_pages, *_ = file.read().split()
+    return int(resident_pages) * resource.getpagesize()

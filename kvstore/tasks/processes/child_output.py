@@ -44,6 +44,7 @@ class ChildOutput:
         return not any(thread.is_alive() for thread in self._threads)
 
     def _forward(self, stream: TextIO | None) -> int:
+        """Start a thread that copies from a new pipe to the stream, and return the pipe's writing end."""
         source, sink = os.pipe()
         thread = threading.Thread(target=_copy_lines, args=(source, stream), name="child output", daemon=True)
         try:

@@ -23,21 +23,23 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def main(worker: int, socket: int) -> None:
+    """Fork into the guard and the child. `worker` is a process id, and `socket` the descriptor that leads to it."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # the guard adopts orphans, even those that start a session of their own
     # Ignore these signals. systemd sends them to every process, but only the worker may stop a child.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL])
+    signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL])  # until the guard has a handler for it
     if child := os.fork():
-        _guard(worker, child)
+        _guard(worker, child)  # never returns
+
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
-    os.setpgid(0, 0)
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    os.setpgid(0, 0)  # the child leads a new process group, which the guard can kill as a whole
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # the child dies with the guard
     importlib.import_module("kvstore.tasks.processes.child_main").serve(socket)
 
 
 def _guard(worker: int, child: int) -> NoReturn:
-    def check(number: int, _: object) -> None:
+    def kill_if_due(number: int, _: object) -> None:
         if number == KILL_SIGNAL or os.getppid() != worker:
             with suppress(OSError):
                 os.kill(child, signal.SIGKILL)
@@ -47,21 +49,21 @@ def _guard(worker: int, child: int) -> NoReturn:
             os.kill(child, number)
 
     signal.signal(TIME_LIMIT_SIGNAL, pass_on)
-    signal.signal(KILL_SIGNAL, check)
-    signal.signal(signal.SIGALRM, check)
+    signal.signal(KILL_SIGNAL, kill_if_due)
+    signal.signal(signal.SIGALRM, kill_if_due)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
     signal.setitimer(signal.ITIMER_REAL, POLL_SECONDS, POLL_SECONDS)
 
     exited = status = 0
     while exited != child:
-        exited, status = os.wait()
+        exited, status = os.wait()  # also reaps adopted orphans
     signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL, TIME_LIMIT_SIGNAL, signal.SIGALRM])
     with suppress(OSError):
         os.killpg(child, signal.SIGKILL)
     _kill_orphans()
 
     code = os.waitstatus_to_exitcode(status)
-    os._exit(code if code >= 0 else SIGNALLED - code)
+    os._exit(code if code >= 0 else SIGNALLED - code)  # a negative code is minus the signal's number
 
 
 def _kill_orphans() -> None:
@@ -88,6 +90,7 @@ def _children() -> list[int]:
     children = []
     for name in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
+            # The file reads "PID (COMMAND) STATE PARENT ...", and the command may contain any character.
             _, _, after_command = file.read().rpartition(b")")
             parent = int(after_command.split()[1])
             if parent == os.getpid():
@@ -101,5 +104,6 @@ def _prctl(option: int, value: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.path[:] = sys.argv[3:]
-    main(int(sys.argv[1]), int(sys.argv[2]))
+    _script, worker_pid, descriptor, *import_path = sys.argv
+    sys.path[:] = import_path
+    main(int(worker_pid), int(descriptor))

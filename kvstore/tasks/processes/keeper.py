@@ -21,17 +21,20 @@ RESTART_SECONDS: Final = 5.0  # the minimum time between two starts of the keepe
 @final
 class Keeper:
     def __init__(self, app: App, queues: Sequence[str]) -> None:
-        self.lease = 0
+        self.lease = 0  # the worker sets this once it has a lease
         self._app = app
         self._queues = queues
         self._process: subprocess.Popen[bytes] | None = None
-        self._pipe = -1
+        self._pipe = -1  # the descriptor of the keeper's standard input, once it is started
         self._started_at = -math.inf
         self._deadline = math.inf
         self._needs_heartbeats = False
 
     def pulse(self, deadline: float) -> None:
-        """Tell the keeper process that the event loop is alive. `deadline` is when the next attempt times out."""
+        """Tell the keeper process that the event loop is alive. `deadline` is when the next attempt times out.
+
+        Starts the process if it is not running.
+        """
         self._deadline = deadline
         try:
             if self._process is None and time.monotonic() - self._started_at > RESTART_SECONDS:
@@ -62,6 +65,7 @@ class Keeper:
     def _start(self) -> None:
         self._started_at = time.monotonic()
         # The settings go through the pipe because they may contain a password.
+        # They are pickled separately, so that the keeper need not import kvstore to read the rest.
         settings = pickle.dumps((self._app.endpoints, self._app._options, self._queues))
         self._process = subprocess.Popen(
             [sys.executable, "-P", keeper_main.__file__], bufsize=0, stdin=subprocess.PIPE, start_new_session=True

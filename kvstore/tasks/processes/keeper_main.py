@@ -43,7 +43,7 @@ class Watched:
         while len(pulse := pipe.read(PULSE.size)) == PULSE.size:
             self.lease, self.deadline, self.needs_heartbeats = PULSE.unpack(pulse)
             self.pulsed_at = time.monotonic()
-        os._exit(0)
+        os._exit(0)  # the worker has closed the pipe
 
     @property
     def is_silent(self) -> bool:
@@ -71,6 +71,7 @@ class Watched:
                 ps = subprocess.run(["ps", "-ostate=", f"-p{self.pid}"], capture_output=True, check=False)
                 return b"T" in ps.stdout
             with open(f"/proc/{self.pid}/stat", "rb") as file:
+                # The file reads "PID (COMMAND) STATE ...". T is stopped by a signal, and t by a debugger.
                 _, _, after_command = file.read().rpartition(b")")
                 state = after_command.split()[0]
                 return state in (b"T", b"t")

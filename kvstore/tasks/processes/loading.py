@@ -56,13 +56,13 @@ class Loader:
         if self._entry_point is None:
             return self._import(load)
         if self._is_worker_isolated:
-            return self._take(self._entry_point(), load)
+            return self._take_from_app(self._entry_point(), load)
         try:
             return self._import(load)
         except Exception:
-            return self._take(self._entry_point(), load)
+            return self._take_from_app(self._entry_point(), load)
 
-    def _take(self, app: App, load: Load) -> TaskFunction[..., Any]:
+    def _take_from_app(self, app: App, load: Load) -> TaskFunction[..., Any]:
         for module in self._hook_modules:  # the worker may have imported these after its entry point
             importlib.import_module(module)
         if load.name not in app.functions:
@@ -72,12 +72,13 @@ class Loader:
     def _import(self, load: Load) -> TaskFunction[..., Any]:
         """Import a function. Prefer the `TaskFunction` registered with an app in one of the imported modules."""
         modules = [importlib.import_module(name) for name in (load.module, *self._hook_modules)]
-        function: Any = modules[0]
+        function: Any = modules[0]  # follow the dotted name, starting from the function's own module
         for name in load.qualified_name.split("."):
             function = getattr(function, name, None)
         if isinstance(function, TaskFunction):
             return function.app.functions.get(load.name, function) if function.app else function
 
+        # The name leads to an undecorated function or to nothing, so look for an app that has the task.
         for module in modules:
             for value in list(vars(module).values()):
                 if type(value) is App and load.name in value.functions:

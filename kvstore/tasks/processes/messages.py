@@ -35,8 +35,8 @@ class Setup:
 @dataclass(frozen=True, slots=True)
 class Run:
     task: bytes  # an encoded Task
-    number: int
-    token: int
+    number: int  # of the attempt, from 1
+    token: int  # the attempt's fencing token
     results: Sequence[GroupResult]
     limits: Limits
     trace_context: dict[str, str]

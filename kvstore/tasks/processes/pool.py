@@ -30,8 +30,8 @@ class Children:
     ) -> None:
         self._app = app
         self._runs_plain_functions = runs_plain_functions
-        self._max_tasks = max_tasks
-        self._max_memory = max_memory
+        self._max_tasks = max_tasks  # per child; 0 for no limit
+        self._max_memory = max_memory  # in bytes per child; 0 for no limit
         self._initializer = pickle.dumps(initializer)
         self._entry_point = pickle.dumps(entry_point)
         self._idle: list[Child] = []
@@ -63,7 +63,7 @@ class Children:
             if failure is None:
                 return child
             self._end(child)
-            if is_new:
+            if is_new:  # an idle child may just have died, so after its failure another one is tried
                 return failure
 
     def give_back(self, child: Child) -> None:
@@ -91,7 +91,7 @@ class Children:
 
     def _setup(self) -> Setup:
         preparation = multiprocessing.spawn.get_preparation_data("task")
-        preparation["authkey"] = bytes(preparation["authkey"])
+        preparation["authkey"] = bytes(preparation["authkey"])  # its own class refuses to be pickled
         return Setup(
             preparation,
             self._initializer,

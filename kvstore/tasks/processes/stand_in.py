@@ -41,9 +41,10 @@ async def _renew_lease(client: Client, worker: Watched) -> None:
 
 
 async def _hold_stream(client: Client, worker: Watched, queues: Sequence[str]) -> None:
+    """Take over the task stream of a blocked worker, to send its heartbeats. It accepts no new tasks."""
     while True:
         if worker.is_blocked():
-            stream = client.tasks.work(worker.lease, queues, 0, reports_starts=True)
+            stream = client.tasks.work(worker.lease, queues, capacity=0, reports_starts=True)
             stream.reconnects = False  # reconnecting would take the stream away from the recovered worker
             await _send_heartbeats(stream, worker)
         await asyncio.sleep(POLL_SECONDS)
@@ -60,12 +61,12 @@ async def _send_heartbeats(stream: WorkStream, worker: Watched) -> None:
                 for token in message.cancelled:
                     progress.pop(token, None)
 
-    reading = asyncio.create_task(read())
+    reader = asyncio.create_task(read())
     polls_left = HANDOVER_POLLS
-    while polls_left and not reading.done():
+    while polls_left and not reader.done():
         worker.interrupt_overdue()
         if progress:
             stream.beat(progress)
-        await asyncio.wait([reading], timeout=POLL_SECONDS)
+        await asyncio.wait([reader], timeout=POLL_SECONDS)
         polls_left = HANDOVER_POLLS if worker.is_blocked() else polls_left - 1
-    reading.cancel()
+    reader.cancel()

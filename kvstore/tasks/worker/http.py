@@ -39,7 +39,7 @@ def serve_http(address: str, respond: Responder) -> Iterator[None]:
 
 
 def _parse_address(address: str) -> tuple[str, int]:
-    if re.fullmatch(r"[^/]*:[0-9]{1,5}", str(address)):
+    if re.fullmatch(r"[^/]*:[0-9]{1,5}", str(address)):  # "127.0.0.1:9464" or "[::1]:9464", but no URL
         host, port = split(address)
         if port < 2**16:
             return host, port
@@ -68,7 +68,7 @@ class _Handler(BaseHTTPRequestHandler):
         path, _, _query = self.path.partition("?")
         status, body = self.server.respond(path)
         self.send_response(status)
-        self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+        self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")  # Prometheus's text format
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         if self.command != "HEAD":

@@ -28,7 +28,7 @@ class ReportLinger:
     def __init__(self) -> None:
         self.running = 0  # the attempts that have no outcome yet
         self._until = time.monotonic() + LINGER_SECONDS
-        self._over: asyncio.Event | None = None
+        self._over: asyncio.Event | None = None  # ends the wait; it is created only if an attempt has to wait
 
     async def finished(self) -> None:
         """Record that an attempt has its outcome, and wait briefly for the outcomes of the other attempts."""
@@ -67,7 +67,7 @@ class Job:
     seconds: float = 0.0  # how long the function has run, once it has ended
     call: Call | None = None
     span: Span = None
-    failure: Failure | None = LEASE_LOST  # what was reported; None if the task has completed
+    failure: Failure | None = LEASE_LOST  # a report replaces this with its failure, or with None for a success
     state: str = ""  # the task's state after the report, if it is known
 
     def stop(self, outcome: Failure) -> None:
@@ -82,6 +82,7 @@ class Job:
         self.stop(self.timeout_failure())
 
     def timeout_failure(self) -> Failure:
+        """Return the outcome of a timeout. If the task had to wait for the cluster, it does not use up a retry."""
         error = f"the attempt took longer than {self.task.run_timeout_ms / 1000:g} s"
         if self.has_met_outage:
             return Failure(f"{error}, but had to wait for the cluster", is_released=True)

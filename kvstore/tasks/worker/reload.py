@@ -59,9 +59,9 @@ class Sources:
         threading.Thread(target=watch, name="reload", daemon=True).start()
 
     def _wait_for_change(self) -> None:
-        while not (changed := _stamps() ^ self._stamps):
+        while not (changed := _stamps() ^ self._stamps):  # the files that were added, removed or modified
             time.sleep(POLL_SECONDS)
-        path, _mtime = min(changed)
+        path, _mtime = min(changed)  # one of them is enough for the log
         log.info("source code changed; restarting", file=path)
 
 

@@ -67,7 +67,7 @@ class Reporter:
             failure = put_back(job, failure.error)
         try:
             await self._fail(session, job, failure)
-        except SessionExpired:
+        except SessionExpired:  # the cluster takes back the attempts of an expired lease
             pass
         except PreconditionFailed:  # the cluster has ended the attempt itself, as it usually does at a timeout
             with suppress(ClientError):
@@ -79,6 +79,7 @@ class Reporter:
             self._log.dead_lettered(job)
 
     async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
+        """Commit the task's result and writes. Return None, or the failure to report if nothing was committed."""
         id_ = job.task.id
         tasks = job.client.tasks
         call = partial(
@@ -115,17 +116,19 @@ class Reporter:
         count, last_conditions = self._conflicts.pop(id_, (0, None))
         self._conflicts[id_] = (count + 1, conditions)
         if len(self._conflicts) > REMEMBERED_MAX:
-            del self._conflicts[next(iter(self._conflicts))]
+            oldest_id = next(iter(self._conflicts))
+            del self._conflicts[oldest_id]
         if conditions == last_conditions or count >= CONFLICTS_MAX:
             return Failure(CONDITION_FALSE, kind="refused")
-        reruns = max(count, job.assigned.releases)
+        reruns = max(count, job.assigned.releases)  # the cluster also counts the releases by other workers
         delay = _backoff(CONFLICT_SECONDS, reruns - 1) if reruns else 0.0
         return Failure(CONDITION_FALSE, is_released=True, delay=delay)
 
     async def _fail(self, session: Session, job: Job, failure: Failure) -> None:
+        """Log and report a failure, and note the task's new state in the job."""
         if failure.is_released and failure.error == CONDITION_FALSE:
             self._log.conflicted(job)
-        elif failure.error != STOPPED.error:  # that is logged after the report, which tells the cause
+        elif failure.error != STOPPED.error:  # a stopped attempt is logged later, when its state is known
             self._log.failed(job, failure)
 
         delay = failure.delay if failure.is_released else None
@@ -146,7 +149,7 @@ class Reporter:
         )
         job.state = await self._retry(session, job, call, (ClientError,))
         if delay:
-            self._ignores_delays = job.state == "waiting"
+            self._ignores_delays = job.state == "waiting"  # otherwise it would be "delayed"
 
     async def _retry(
         self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]
@@ -174,5 +177,5 @@ def _rejection(error: ClientError, success: Success) -> Failure:
 
 
 def _backoff(first_seconds: float, doublings: int) -> float:
-    seconds = first_seconds * 2.0 ** min(doublings, 30)
+    seconds = first_seconds * 2.0 ** min(doublings, 30)  # a large exponent would overflow
     return min(seconds, DELAY_SECONDS_MAX) * random.uniform(0.5, 1)

@@ -54,12 +54,12 @@ class Runner:
         self._stopping = stopping
         self._run_cache = RunCache()
         self._children = children
-        self._keeper = keeper
+        self._keeper = keeper  # the process that acts for the worker while its event loop is blocked
         self._log = log
         self._concurrency = concurrency
         self._slots = asyncio.Semaphore(concurrency)
         # Tasks that are suspected of killing workers run one at a time, so that a crash identifies the guilty one.
-        self._suspect = asyncio.Lock()
+        self._suspect_lock = asyncio.Lock()
         self._threads = Threads()
         self._on_loop: dict[Attempt, Job] = {}
         self.is_tracing = False
@@ -86,9 +86,9 @@ class Runner:
         if not job.assigned.is_suspect:
             async with self._slots:
                 return await self._prepare_and_run(job, function, session, stream)
-        with ExitStack() as turn:
-            await self._suspect.acquire()
-            turn.callback(self._suspect.release)
+        with ExitStack() as turn:  # releases the lock exactly once, either early or at the end
+            await self._suspect_lock.acquire()
+            turn.callback(self._suspect_lock.release)
             job.on_append = turn.close  # a workflow run that makes progress is no longer a suspect
             async with self._slots:
                 return await self._prepare_and_run(job, function, session, stream)
@@ -116,9 +116,9 @@ class Runner:
         if task.is_workflow and assigned.HasField("journal"):
             attempt._journal = assigned.journal
 
-        call = Call(self._app, function, attempt, task.payload, ())
+        call = Call(self._app, function, attempt, task.payload, results=())
         job.call = call
-        if task.waits_for:
+        if task.waits_for:  # it is the final task of a group
             try:
                 call.results = await session.retry(lambda: group_results(job.client.tasks, task))
             except (ClientError, PermissionError) as error:
@@ -145,7 +145,7 @@ class Runner:
             job.deadline = job.started_at + task.run_timeout_ms / 1000
             timer = asyncio.get_running_loop().call_later(task.run_timeout_ms / 1000, job.time_out)
         if task.heartbeat_timeout_ms:
-            self._keeper.announce(math.inf, needs_heartbeats=True)
+            self._keeper.announce(deadline=math.inf, needs_heartbeats=True)
         try:
             if child is not None:
                 return await self._run_in_child(job, call, child)
@@ -158,6 +158,7 @@ class Runner:
                 timer.cancel()
 
     async def _run_in_child(self, job: Job, call: Call, child: Child) -> Outcome:
+        """Run the function in a child process. After a timeout, it gets KILL_SECONDS to clean up."""
         if job.task.is_workflow:  # a run goes on in its next attempt, so it has nothing to clean up
             return await child.run(call, job.note_outage, self._stopping)
         calling = asyncio.create_task(child.run(call, job.note_outage))
@@ -176,6 +177,8 @@ class Runner:
             calling.cancel()
 
     async def _run_on_loop(self, job: Job, call: Call) -> Outcome:
+        """Run a coroutine function in a task of its own, which can be abandoned if it ignores its cancellation."""
+
         def forget(_: object) -> None:
             del self._on_loop[call.attempt]
             self.abandoned.discard(call.attempt)
@@ -189,7 +192,7 @@ class Runner:
         except asyncio.CancelledError:
             call.attempt.is_cancelled = True
             if calling.cancel():
-                self.abandoned.add(call.attempt)
+                self.abandoned.add(call.attempt)  # until it ends, and `forget` is called
                 await asyncio.wait([calling], timeout=CANCEL_SECONDS)
             has_outcome = calling.done() and not calling.cancelled()
             if job.stopped is None or not has_outcome:
@@ -202,6 +205,7 @@ class Runner:
             return replace(job.stopped, traceback=outcome.traceback)
 
     async def _run_in_thread(self, job: Job, call: Call) -> Outcome:
+        """Run an ordinary function in a thread. If the attempt is stopped, the thread is abandoned."""
         loop = asyncio.get_running_loop()
         attempt = call.attempt
         context = copy_context()

@@ -1,4 +1,8 @@
-"""Runs the actions of a run on the worker's event loop: its steps, and the writes of its other entries."""
+"""Runs the actions of a run on the worker's event loop: its steps, and the writes of its other entries.
+
+A `Want` is an operation's request for a journal entry, and its *action* is the coroutine that writes that entry. An
+action is *timed* until it is due, then *ready*, and then runs as an asyncio task.
+"""
 
 import asyncio
 from collections import OrderedDict
@@ -27,7 +31,7 @@ class Actions:
         self.writes: set[asyncio.Task[object]] = set()
         self.interrupted: set[asyncio.Task[object]] = set()  # the steps that were cancelled, and have not ended yet
         self._timed: list[tuple[int, int, Want]] = []  # a heap of the wants whose action is not due yet
-        self._order = count()
+        self._order = count()  # breaks ties in the heap
 
     def add(self, want: Want) -> None:
         if want.action is None:
@@ -60,7 +64,7 @@ class Actions:
 
     @property
     def due_ms(self) -> int:
-        """The log time at which the next action is due, or 0."""
+        """The cluster's time at which the next action is due, or 0 if none is timed. Drops obsolete timed actions."""
         while self._timed:
             due_ms, _, want = self._timed[0]
             if not want.done() and not want.is_interrupted:
@@ -95,12 +99,15 @@ class Actions:
             del ready[want]
             if want.action is None or want.done():
                 continue
+            # The action sees its caller's context variables, updated with those of the current attempt.
             context = want.context.copy()
             branches = want.operation.branch.branches
             context.run(follow_attempt, want.attempt_context, branches.attempt_context)
             want.task = self.start(want.action, running, context)
 
     def start(self, action: Action, running: "set[asyncio.Task[object]]", context: Context) -> "asyncio.Task[object]":
+        """Run an action as a task, which is in `running` until it ends."""
+
         def finished(task: "asyncio.Task[object]") -> None:
             running.discard(task)
             self.interrupted.discard(task)

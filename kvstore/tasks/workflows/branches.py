@@ -1,4 +1,7 @@
-"""The branches of a workflow: its function, and the asyncio tasks that this has started."""
+"""The branches of a workflow: its function, which is the *root*, and the asyncio tasks that it has started.
+
+They run on an event loop of the run's own. The worker's event loop, which drives that loop, is the *host*.
+"""
 
 import asyncio
 import inspect
@@ -50,7 +53,7 @@ def follow_attempt(earlier: Context, later: Context) -> None:
 def calling_frames() -> list[FrameType]:
     """Return the caller's stack within its branch, from the innermost frame."""
     frames = []
-    end = _Watched._resume.__code__
+    end = _Watched._resume.__code__  # the frames from there on belong to the event loop
     frame: FrameType | None = sys._getframe(1)  # this function's own frame would make a cycle with `frames`
     while frame is not None and frame.f_code is not end:
         frames.append(frame)
@@ -79,7 +82,7 @@ class Branch(asyncio.Task[Any]):
         self._parent: Branch | None = parent
         self.branches = branches
         self.counts: dict[object, int] = {}  # of its equal operations, and of its equal children
-        self.id: int = 0
+        self.id: int = 0  # only the root keeps 0
         self.attempt_context: Context = branches.attempt_context
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.was_thrown_into = False  # it has last been resumed with an exception
@@ -187,6 +190,7 @@ class Branches:
         return self.root
 
     def remove(self, branch: Branch) -> None:
+        """Forget a branch that has ended, and collect its error if it has outlived the function."""
         del self.live[branch]
         self.live_ids.discard(branch.id)
         self.outside.discard(branch)
@@ -222,7 +226,7 @@ class _Watched(Coroutine[Any, Any, Any]):
     """Stands between a branch and its coroutine, and so sees what the coroutine awaits and raises."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
-        self.to_throw: BaseException | None = None
+        self.to_throw: BaseException | None = None  # to raise in the coroutine when it next resumes
         self._coroutine = coroutine
         self._branch = branch
         self._error: Exception | None = None  # what the coroutine has raised
@@ -250,9 +254,10 @@ class _Watched(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
     def _resume(self, resume: Callable[[Any], Any], value: object) -> Any:
+        """Run the coroutine until it blocks, and return the future that it awaits."""
         branch = self._branch
         branches = self._branch.branches
-        if self._error is not None:
+        if self._error is not None:  # the delay below is over
             raise self._error
         if branch.attempt_context is not branches.attempt_context:
             follow_attempt(branch.attempt_context, branches.attempt_context)
@@ -268,18 +273,21 @@ class _Watched(Coroutine[Any, Any, Any]):
             if delay is None:
                 raise
             self._error = error
-            awaited = next(delay.__await__())
+            awaited = next(delay.__await__())  # what `await delay` would yield to the task
 
         branch.awaited = awaited
-        if type(awaited) is asyncio.Future:
+        if type(awaited) is asyncio.Future:  # the futures of the run's loop are subclasses
             branches.outside.add(branch)
         elif branches.outside:
             branches.outside.discard(branch)
         return awaited
 
     def _await_foreign(self, future: "asyncio.Future[Any]") -> Any:
-        """The end of a `with` block may close what a step has opened on the host, such as an agent's MCP session."""
-        future._asyncio_future_blocking = False
+        """Handle an `await` of another loop's future. That is refused as I/O, except at the end of a `with` block.
+
+        There the function may close what a step has opened on the host, such as an agent's MCP session.
+        """
+        future._asyncio_future_blocking = False  # as a task does when it takes a yielded future
         loop = cast(Any, self._branch.get_loop())
         if self._branch.is_exiting and future.get_loop() is loop.host:
             return next(loop.on_host(lambda: asyncio.wait([future])).__await__())

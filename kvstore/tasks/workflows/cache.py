@@ -22,6 +22,7 @@ class RunCache:
         self._bytes = 0
 
     def take(self, id_: str) -> Run | None:
+        """Remove a run from the cache and return it, or None."""
         run, size = self._runs.pop(id_, (None, 0))
         self._bytes -= size
         return run
@@ -41,10 +42,10 @@ class RunCache:
         await self._shrink(RUNS_MAX)
 
     async def close(self) -> None:
-        await self._shrink(0)
+        await self._shrink(runs_max=0)
 
-    async def _shrink(self, count: int) -> None:
-        while len(self._runs) > count or self._bytes > BYTES_MAX:
+    async def _shrink(self, runs_max: int) -> None:
+        while len(self._runs) > runs_max or self._bytes > BYTES_MAX:
             _, (run, size) = self._runs.popitem(last=False)
             self._bytes -= size
             await run.close()

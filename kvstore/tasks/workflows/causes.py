@@ -33,7 +33,7 @@ class Causes:
         return error
 
     def add_timeouts(self, error: Exception, numbers: list[int]) -> None:
-        """Take these entries of an asyncio timer for the cause of a `TimeoutError` that has no other."""
+        """Note the entries of an asyncio timer as the cause of each `TimeoutError` in the error that has none yet."""
         if not numbers:
             return
         for leaf in leaves(error):
@@ -43,11 +43,11 @@ class Causes:
                 self._causes[id(leaf)] = _Cause(leaf, numbers, steps_before)
 
     def entries(self, error: BaseException) -> set[int]:
-        """Return the entries from which the error comes, or else the error during whose handling it was raised."""
+        """Return the entries that have caused the error. If it has none, follow its `__cause__` or `__context__`."""
         return {number for cause in self._find_all(error) for number in cause.numbers}
 
     def first_compensation(self, error: BaseException) -> int:
-        """Return the entry of the first step that has compensated for the error with which the function has ended."""
+        """Return the entry of the first step that has compensated for the function's final error, or 0 if none has."""
         starts = [cause.steps_before for cause in self._find_all(error)]
         start = min(starts, default=self._end_of_work())
         numbers = [step.number for step in self.steps[start:] if step.is_handling or step.is_root]

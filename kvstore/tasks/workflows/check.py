@@ -51,19 +51,20 @@ def _is_unfinished_run(task: TaskInfo) -> bool:
 
 
 async def _check(app: App, run: TaskInfo) -> Checked:
+    """Replay one run, in an attempt that is made up as a worker would get it."""
     function = app.functions.get(run.name)
     if not isinstance(function, WorkflowFunction):
         return Checked(run.id, run.name, "astray", "the app has no workflow with this name")
 
     journal = await _read_journal(app, run.id)
     task = await app.client.tasks._definition(run.id)
-    attempt = Attempt(run.id, 1, lambda _: None, app=app)
+    attempt = Attempt(run.id, number=1, tell=lambda _: None, app=app)
     attempt.failure = FailedTask.of(task)
     attempt._task = task
     attempt._payload = task.payload
 
     try:
-        results = await group_results(app.client.tasks, task) if task.waits_for else ()
+        results = await group_results(app.client.tasks, task) if task.waits_for else ()  # a group's final task
         attempt.results = decode_results(app, results)
         verdict = await function._run_type.check(lambda: function.dry_run(attempt, journal))
     except ValueError as error:  # the run's arguments no longer fit

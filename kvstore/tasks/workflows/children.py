@@ -33,7 +33,7 @@ class Child(Generic[R]):
         self._run = run
         self._operation = operation
         self._decode = decode
-        self._unknown = run.unknown_result(started)
+        self._unknown = run.unknown_result(started)  # None, unless a dry run has only pretended to start it
         self._end: JournalEntry | None = None
         self._waiting = asyncio.Lock()  # the end is delivered once, but several branches may ask for it
 
@@ -50,6 +50,7 @@ class Child(Generic[R]):
         branch = run.loop.branches.current()
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
         async with asyncio.timeout(seconds), self._waiting:
+            # The child's end arrives under the key of its start. The wait itself has no record.
             operation = replace(started, kind="result", branch=branch, record=0)
             action = self._resume if started.key in run.journal.resumed else None
             want = Want(operation, action, reason=f"child {started.name}", is_wait=True)
@@ -66,7 +67,7 @@ class Child(Generic[R]):
     async def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
         """Send a signal to the child, exactly once. The arguments and errors are those of `Handle.signal`."""
         operation = txn.signal(self.id, name, value, kind=kind)
-        operation.is_exact = True
+        operation.is_exact = True  # the id comes from the cluster, and needs no look-up
 
         async def send() -> None:
             current()._append(operation)
@@ -116,7 +117,8 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
 
 
 async def _start(run: Run, operation: Operation, task: Task) -> None:
+    """Submit the child in one commit with its entry. If the cluster refuses it, record that error instead."""
     try:
-        await run.journal.write(run.entry(operation, Kind.CHILD, data=task.id.encode()), None, [task])
+        await run.journal.write(run.entry(operation, Kind.CHILD, data=task.id.encode()), tasks=[task])
     except ClientError as error:
         await run.journal.write(failed_entry(run, operation, error, error.message))

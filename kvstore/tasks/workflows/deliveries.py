@@ -2,6 +2,8 @@
 
 The oldest entry that is wanted goes first, and the branches run until they are blocked before the next one follows. So
 they see the same order of events in every replay.
+
+The journal sorts its undelivered entries into *slots*: one for each operation, and one for each signal's name.
 """
 
 import asyncio
@@ -11,7 +13,7 @@ from contextvars import copy_context
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from typing import Any, NamedTuple, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
@@ -20,13 +22,16 @@ from kvstore.tasks.workflows.replay import Operation, Replay
 
 Action: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
 
+ALL_EVENTS: Final = 0  # as `closed_from`, it holds back all signals and ends of children
+
 
 @final
 class Want(asyncio.Future[JournalEntry]):
     """An operation's request for its next entry, or for a signal.
 
     action: writes the entry, if the journal does not have it.
-    due_ms: the log time before which the action does not start, and after which no signal is accepted.
+    signal: the name of the signal that it accepts, or "" for none.
+    due_ms: the log time before which the action does not start, and after which no signal is accepted; 0 for none.
     reason: what the operation waits for, if it may have to wait without a worker.
     is_wait: the run may finish or be cancelled without this entry.
     """
@@ -54,7 +59,7 @@ class Want(asyncio.Future[JournalEntry]):
         # For a step: called instead of cancelling. The want is then cancelled by its next entry.
         self.interrupt: Callable[[Want], None] | None = None
         self.is_interrupted = False
-        self._message: object = None
+        self._cancel_message: object = None
 
     @property
     def slots(self) -> tuple[str, ...]:
@@ -69,11 +74,12 @@ class Want(asyncio.Future[JournalEntry]):
         return self.operation.has_effect and not self.is_interrupted
 
     def cancel(self, msg: object = None) -> bool:
+        """Cancel the want. A step is only interrupted, and its want ends when the journal has recorded that."""
         if self.interrupt is None or self.done():
             return super().cancel(msg)
         if not self.is_interrupted:
             self.is_interrupted = True
-            self._message = msg
+            self._cancel_message = msg
             self.interrupt(self)
         return True
 
@@ -83,7 +89,7 @@ class Want(asyncio.Future[JournalEntry]):
 
     def complete(self, entry: JournalEntry) -> None:
         if self.is_interrupted:
-            super().cancel(self._message)
+            super().cancel(self._cancel_message)
         else:
             self.set_result(entry)
 
@@ -107,7 +113,7 @@ class Deliveries:
         self._offers: list[_Offer] = []  # a heap
         self._timers: list[tuple[int, int, Want]] = []  # a heap of asyncio's timers, by their due time
         self._postponed: dict[str, None] = {}  # the slots whose next entry has arrived after a timer was due
-        self._order = count()
+        self._order = count()  # breaks ties in `_timers`
 
     def add(self, want: Want) -> None:
         self.wants[want] = None
@@ -123,7 +129,7 @@ class Deliveries:
         self._count(want, -1)
         for slot in want.slots:
             discard(self._listeners, slot, want)
-        if want.operation.kind == "timer":
+        if want.operation.kind == "timer":  # the entries that had to wait for a timer get another chance
             postponed = self._postponed
             self._postponed = {}
             for slot in postponed:
@@ -153,7 +159,7 @@ class Deliveries:
         return entry.number
 
     def oldest(self, closed_from: float) -> float:
-        """Return the rank of the entry that `deliver` would deliver, or infinity.
+        """Return the rank of the entry that `deliver` would deliver, or infinity. Drops the offers before it.
 
         closed_from: hold back the signals and the ends of children from this number on.
         """
@@ -167,7 +173,7 @@ class Deliveries:
     def peek(self) -> tuple[Want, JournalEntry]:
         """Return the entry that `oldest` has just found, with its receiver."""
         offer = self._offers[0]
-        want = self._receiver(offer, inf)
+        want = self._receiver(offer, closed_from=inf)
         assert want is not None
         return want, self._journal.undelivered[offer.slot][0]
 
@@ -189,12 +195,13 @@ class Deliveries:
         want.complete(entry)
 
     def _receiver(self, offer: _Offer, closed_from: float) -> Want | None:
+        """Return the want that takes the offer now, or None. Postpones an entry that must wait for a timer."""
         entries = self._journal.undelivered[offer.slot]
         if not entries or entries[0].number != offer.number:  # the entry has been delivered already
             return None
 
         entry = entries[0]
-        if not is_record(entry):
+        if not is_record(entry):  # the cluster has written it: a signal, or the end of a child
             if entry.number >= closed_from:
                 return None
             if self._next_timer_ms() < entry.time_ms:  # no worker was there to fire the timer in time

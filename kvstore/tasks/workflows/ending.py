@@ -32,7 +32,8 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
     errors = leaves(error)
     if all(isinstance(leaf, ContinueAsNew) for leaf in errors):
         await _continue(run, attempt, payload=errors[0].args[0])
-        raise RunStopped(Failure("", is_released=True, suspension=Suspension(seen=0)))  # due at once
+        due_at_once = Suspension(seen=0)  # the cluster wakes a run that has not seen all its entries
+        raise RunStopped(Failure(error="", is_released=True, suspension=due_at_once))
 
     failure = Failure.of(error)
     is_cancelled = all(_is_cancellation(run, leaf) for leaf in errors)
@@ -61,7 +62,7 @@ async def _continue(run: Run, attempt: Attempt, payload: bytes) -> None:
 
     journal = run.journal
     kept = {signal.number for signal in journal.unread_signals()}
-    kept.add(run.status or _inherited_status(journal))
+    kept.add(run.status or _inherited_status(journal))  # `run.status` is an entry's number, or 0 if none was set
     kept.update(run.open_cancel_requests)
     obsolete = [entry.number for entry in journal.entries if entry.number not in kept]
     await journal.write(JournalEntry(kind=Kind.CONTINUED, key="continued", data=payload, numbers=obsolete))
@@ -69,6 +70,7 @@ async def _continue(run: Run, attempt: Attempt, payload: bytes) -> None:
 
 def _inherited_status(journal: Journal) -> int:
     """Return the entry with the status from before the run last continued as new, or 0."""
+    # The status is the only VALUE entry that outlives `continue_as_new`.
     values = [entry.number for entry in journal.entries if entry.kind == Kind.VALUE]
     return max([number for number in values if number < journal.continued.number], default=0)
 

@@ -39,7 +39,11 @@ class RunStopped(Exception):
 
 
 def lost_parts(error: BaseException, entry: JournalEntry) -> tuple[str, ...]:
-    """Name what the entry lacks of an exception, except for attributes whose use would raise `AttributeError`."""
+    """Name the parts of an exception that its entry has lost without any sign.
+
+    A lost attribute normally raises `AttributeError`. One that the class also defines would silently have another
+    value.
+    """
     dropped = vars(error).keys() - json.loads(entry.data)["attributes"].keys()
     public = [name for name in sorted(dropped) if not name.startswith("_")]
     lost = [name for name in public if hasattr(type(error), name)]
@@ -51,9 +55,9 @@ def lost_parts(error: BaseException, entry: JournalEntry) -> tuple[str, ...]:
 
 
 def load_error(entry: JournalEntry) -> Exception:
-    """Restore the exception of a failed step."""
+    """Restore the exception of a failed step, and warn if its class cannot be restored."""
     error = restore_error(entry.data, StepFailed)
-    raised = json.loads(entry.data)["classes"][0]
+    raised = json.loads(entry.data)["classes"][0]  # the exception's own class comes before its bases
     restored_classes = [f"{kind.__module__}.{kind.__qualname__}" for kind in type(error).__mro__]
     if raised not in restored_classes:
         log_once(log, "a step's exception arrives as another class", raised=raised, arrives=type(error).__name__)

@@ -72,9 +72,9 @@ class WorkflowFunction(TaskFunction[P, R]):
             try:
                 return await self._attempt(args, kwargs)
             except RunStopped as stopped:
-                current()._failure = stopped.failure
+                current()._failure = stopped.failure  # the worker reports this in place of a result
 
-        self.function = attempt
+        self.function = attempt  # what the worker calls
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self._body(*args, **kwargs)
@@ -88,7 +88,7 @@ class WorkflowFunction(TaskFunction[P, R]):
         """Return the function's result, or raise its error. Raises `RunStopped` if the attempt ends otherwise."""
         attempt = current()
         cache: RunCache | None = attempt._run_cache
-        run = await self._cached(attempt)
+        run = await self._take_cached(attempt)
         if run is None:
             run = await self._start(Store(attempt), (args, kwargs))
 
@@ -108,18 +108,19 @@ class WorkflowFunction(TaskFunction[P, R]):
         raise RunStopped(_suspended(run, attempt, suspension))
 
     async def _start(self, store: Store, call: tuple[Sequence[Any], dict[str, Any]], loaded: int | None = None) -> Run:
+        """Load the journal, and return a run that is about to replay it. `loaded` is as in `Journal.load`."""
         journal = Journal(store)
         await journal.load(loaded)
         args, kwargs = call
-        if journal.continued.number:
+        if journal.continued.number:  # `continue_as_new` has replaced the arguments
             args, kwargs = self.decode_arguments(journal.continued.data)
         body = partial(self._body, *args, **kwargs)
         if self.is_async:
             return self._run_type(journal, self, partial(_call, body))
         return self._run_type(journal, self, partial(run_branch, body))
 
-    async def _cached(self, attempt: Attempt) -> Run | None:
-        """Return the run if this worker still has it in memory, and it can go on from there."""
+    async def _take_cached(self, attempt: Attempt) -> Run | None:
+        """Take the run out of the worker's cache and bring it up to date. Returns None if it needs a full replay."""
         if attempt._run_cache is None:
             return None
         run: Run | None = attempt._run_cache.take(attempt.id)
@@ -164,7 +165,7 @@ def _may_stay_in_memory(attempt: Attempt) -> bool:
 
 def _suspended(run: Run, attempt: Attempt, suspension: Suspension) -> Failure:
     """Return the outcome of an attempt that suspends its run, with the error of a step that awaits its retry."""
-    outcome = Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension)
+    outcome = Failure(error="", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension)
     step_failure = next(iter(run.step_failures.values()), None)
     if step_failure is None:
         return outcome

@@ -32,7 +32,7 @@ def short_digest(*values: object) -> int:
 
 def _text(value: Any) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
-    kind = type(value)  # each step needs several digests, mostly of these types
+    kind = type(value)  # the most frequent types take a fast path, since each step needs several digests
     if kind is int:
         return repr(value)
     if kind is tuple or kind is list:

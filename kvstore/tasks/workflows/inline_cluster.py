@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextvars import copy_context
 from copy import copy
 from math import inf
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from kvstore.client import errors
 from kvstore.client.types import Bytes, GetResult, to_bytes
@@ -23,17 +23,25 @@ from kvstore.tasks.inline import fake_revision
 from kvstore.tasks.workflows.inline_keys import InlineKeys, warn_not_simulated
 from kvstore.tasks.workflows.journal import Kind
 
+NO_CRASH: Final = 0
+
 
 class InlineCluster:
     """Stands in for the app, its client and the client's `tasks`. It runs one attempt at a time.
 
     values: the random values and child ids, by run and key. Each repetition of a run uses those of the first.
-    crash_at: the crash point at which the worker crashes, counted from 1. With 0, it never does.
+    crash_at: where the worker crashes, counted from 1. There is a crash point before and after each commit.
     """
 
     def __init__(
-        self, app: Any, keys: dict[bytes, bytes], now_ms: int, values: dict[tuple[str, str], bytes], crash_at: int = 0
+        self,
+        app: Any,
+        keys: dict[bytes, bytes],
+        now_ms: int,
+        values: dict[tuple[str, str], bytes],
+        crash_at: int = NO_CRASH,
     ) -> None:
+        # An attempt calls `app.client` and `app.client.tasks`. Both lead to the methods at the end of this class.
         self.client = self
         self.tasks = self
         self.now_ms = now_ms
@@ -49,10 +57,13 @@ class InlineCluster:
         self.reasons: dict[str, str] = {}  # what a suspended run waits for
         self.ends: dict[str, pb.JournalEntry] = {}  # the outcome of a finished task
         self._submitted: dict[str, pb.Task] = {}
-        self._due_ms: dict[str, float] = {}  # when an unfinished task runs next
+        self._due_ms: dict[str, float] = {}  # when an unfinished task runs next; infinity if only an entry wakes it
 
     async def run(self, task: pb.Task, events: Sequence[pb.JournalEntry]) -> dict[str, Any]:
-        """Run until the task has finished or is stuck, and return what a crash must not change."""
+        """Run until the task has finished or is stuck, and return what a crash must not change.
+
+        events: the signals and cancellations for the task. Their `time_ms` counts from the start.
+        """
         start_ms = self.now_ms
         pending = sorted(events, key=lambda event: event.time_ms)
         self._submit([task])
@@ -61,9 +72,9 @@ class InlineCluster:
             task_ms = self._due_ms[next_id]
             event_ms = start_ms + pending[0].time_ms if pending else inf
             next_ms = min(task_ms, event_ms)
-            if next_ms == inf:
+            if next_ms == inf:  # nothing can wake any task
                 break
-            if task.id in self.ends and next_ms > self.now_ms:
+            if task.id in self.ends and next_ms > self.now_ms:  # after its end, only tasks that are due still run
                 break
 
             self.now_ms = max(self.now_ms, int(next_ms))
@@ -78,7 +89,7 @@ class InlineCluster:
         result = None
         if id_ in self.ends:
             end = self.ends[id_]
-            result = end.data or pb.TaskState.Name(end.state)
+            result = end.data or pb.TaskState.Name(end.state)  # without a result, the state is compared
         entries = [entry for journal in self.journals.values() for entry in journal]
         return {
             "result": result,
@@ -98,16 +109,22 @@ class InlineCluster:
             self._complete(task, outcome)
         elif outcome.suspension is None:
             self._fail(task, outcome)
-        elif outcome.suspension.seen == len(self.journals[task.id]):  # otherwise a new entry keeps the run due
-            self._due_ms[task.id] = outcome.suspension.until_ms or inf
-            self.reasons[task.id] = outcome.suspension.reason
+        else:
+            self._suspend(task, outcome.suspension)
+
+    def _suspend(self, task: pb.Task, suspension: pb.Suspension) -> None:
+        has_unseen_entries = suspension.seen != len(self.journals[task.id])
+        if has_unseen_entries:
+            return  # the run stays due
+        self._due_ms[task.id] = suspension.until_ms or inf  # 0 means that it waits without a time limit
+        self.reasons[task.id] = suspension.reason
 
     async def _call(self, task: pb.Task) -> Outcome:
         function = self._app.functions[task.name]
-        attempt = Attempt(task.id, 1, lambda _: None, token=self._token, app=cast(Any, self))
+        attempt = Attempt(task.id, number=1, tell=lambda _: None, token=self._token, app=cast(Any, self))
         attempt.name = task.name
         attempt._task = task
-        call = Call(self._app, function, attempt, task.payload, ())
+        call = Call(self._app, function, attempt, task.payload, results=())
 
         context = copy_context()
         context.run(in_inline_run.set, True)
@@ -126,7 +143,7 @@ class InlineCluster:
             self._end(task, state=pb.CANCELLED, error=failure.error)
             return
 
-        has_retries = task.retries > 0 or not task.HasField("retries")
+        has_retries = task.retries > 0 or not task.HasField("retries")  # a task is retried by default
         is_retryable = not failure.is_final and not task.is_workflow
         if has_retries and is_retryable:
             warn_not_simulated("the retries of a task")
@@ -135,6 +152,7 @@ class InlineCluster:
         self._end(task, state=pb.FAILED, error=failure.error)
 
     def _end(self, task: pb.Task, **outcome: Any) -> None:
+        """Finish a task, and notify its parent. Without a parent, the entry goes to the unused journal of the id ""."""
         del self._due_ms[task.id]
         end = pb.JournalEntry(kind=Kind.CHILD_END, key=task.parent.key, **outcome)
         self.ends[task.id] = end
@@ -186,6 +204,7 @@ class InlineCluster:
         return any(self._submitted[id_].unique_key == unique_key for id_ in self._due_ms)
 
     def _pass_crash_point(self, where: str, token: int) -> None:
+        """Count a crash point, and crash if it is the chosen one. Raises if the attempt with this token has crashed."""
         self.crash_points.append(where)
         if len(self.crash_points) == self._crash_at:
             self._token += 1
@@ -208,7 +227,8 @@ class InlineCluster:
         return self._keys.ttl(to_bytes(key), self.now_ms)
 
     async def cancel(self, id_: str, *, exact: bool) -> None:
-        if self.journals[id_]:
+        is_started_run = bool(self.journals[id_])
+        if is_started_run:  # it gets the chance to compensate
             self._append(id_, pb.JournalEntry(kind=Kind.CANCEL))
         elif id_ in self._due_ms:
             self._end(self._submitted[id_], state=pb.CANCELLED)
@@ -218,9 +238,10 @@ class InlineCluster:
 
     async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         entry = request.checkpoint.entry
-        what = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
-        self._pass_crash_point(f"before the commit of {what}", request.token)
+        entry_text = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
+        self._pass_crash_point(f"before the commit of {entry_text}", request.token)
 
+        # Reuse the random value or the child's id of the first repetition, so that the results can be compared.
         if entry.kind in (Kind.VALUE, Kind.CHILD):
             entry.data = self.values.setdefault((request.id, entry.key), entry.data)
         if entry.kind == Kind.CHILD:
@@ -231,8 +252,9 @@ class InlineCluster:
                 if child.id in self._submitted:
                     warn_not_simulated("a child whose id is taken")
         completed = self._commit(txn_of(request), request.tasks)
-        if completed and entry.kind:
+        has_entry = entry.kind != Kind.UNKNOWN  # a request that only deletes obsolete entries has none
+        if completed and has_entry:
             self._append(request.id, entry)
 
-        self._pass_crash_point(f"after the commit of {what}", request.token)
+        self._pass_crash_point(f"after the commit of {entry_text}", request.token)
         return pb.TaskCompleteResponse(completed=completed)  # without a number, so the worker reads the stored entry

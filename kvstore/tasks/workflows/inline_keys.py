@@ -20,7 +20,7 @@ def warn_not_simulated(feature: str) -> None:
 @dataclass(slots=True)
 class InlineKeys:
     values: dict[bytes, bytes]
-    expiries_ms: dict[bytes, float] = field(default_factory=dict)
+    expiries_ms: dict[bytes, float] = field(default_factory=dict)  # missing or infinity: the key has no TTL
 
     def remove_expired(self, now_ms: int) -> None:
         self.values = {key: value for key, value in self.values.items() if self.expiries_ms.get(key, inf) > now_ms}
@@ -32,6 +32,7 @@ class InlineKeys:
         return (expiry_ms - now_ms) / 1000
 
     def holds(self, compare: Compare) -> bool:
+        """Evaluate a condition, and warn if a real cluster might decide otherwise."""
         if not _is_simulated(compare):
             warn_not_simulated("ranges, versions, revisions and leases in conditions")
         return holds(compare, self.values)
@@ -94,4 +95,5 @@ def _is_simulated(compare: Compare) -> bool:
         return False
     if compare.mod_revision:  # a checksum stands in for it, which has no order
         return compare.result not in (Compare.GREATER, Compare.LESS)
+    # A comparison with 0 asks only whether the key or its lease exists.
     return compare.version == compare.create_revision == compare.lease == 0

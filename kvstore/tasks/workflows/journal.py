@@ -1,4 +1,9 @@
-"""A worker's copy of a run's journal. A run acts only on what it finds here, whether it is replaying or not."""
+"""A worker's copy of a run's journal. A run acts only on what it finds here, whether it is replaying or not.
+
+Entries are numbered from 1, so the number 0 means none. The entries of one *operation*, such as a step, share a key. A
+*record* is an entry that a worker has written. The cluster writes the others, such as signals. *Log time* is the
+cluster's clock, which never goes back.
+"""
 
 import asyncio
 from bisect import bisect_left
@@ -48,7 +53,7 @@ class Journal:
         self.serial = 0  # tells this run from an earlier one with the same id
         self.offset_ms = 0  # log time minus Unix time
         self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
-        self._reading = asyncio.Lock()
+        self._refresh_lock = asyncio.Lock()
 
         # The entries
         self.entries: list[JournalEntry] = []
@@ -62,7 +67,7 @@ class Journal:
         # How far the run has come, as numbers of entries
         self.seen = 0  # the newest entry
         self.loaded = 0  # the newest entry when this attempt began
-        self.replayed = -1  # earlier attempts have acted on the entries up to this one
+        self.replayed = -1  # earlier attempts have acted on the entries up to this one; -1 if there were none
         self.suspended_at = 0  # the `seen` of the run's last suspension
         self.cancel_requests: list[int] = []  # the CANCEL entries
         self.cancelling = 0  # the CANCELLING entry, if there is one
@@ -98,10 +103,10 @@ class Journal:
     async def load(self, loaded: int | None = None) -> None:
         """Read the journal, and delete what the run has left behind when it continued as new.
 
-        loaded: take the entries after this one for those of the current attempt.
+        loaded: for a dry run, the last entry of the earlier attempts. The default is the journal's last entry.
         """
         self._clock_ms = float("-inf")
-        entries = await self._read(0)
+        entries = await self._read(after=0)
         self._apply_resumes(entries)
 
         obsolete: set[int] = set()
@@ -124,7 +129,7 @@ class Journal:
         last = self.entries[-1]
         self.store = store
         self._clock_ms = float("-inf")
-        entries = await self._read(last.number - 1)
+        entries = await self._read(after=last.number - 1)  # includes the last known entry, for the check below
         if self.serial != serial or not entries:
             return False
         # After a restore of the cluster, the same numbers may stand for other entries.
@@ -140,6 +145,7 @@ class Journal:
         return True
 
     def _apply_resumes(self, entries: list[JournalEntry]) -> None:
+        """Work out which entries no longer count, because somebody has resumed the run or rerun it from a step."""
         failure: JournalEntry | None = None  # the FAILED entry, unless the run has gone on since
         for index, entry in enumerate(entries):
             if entry.kind == Kind.RESUME:
@@ -148,8 +154,9 @@ class Journal:
                     self._forget_failure(entries[:index], failure)
                 if entry.numbers:  # a rerun from a step
                     self.rewound = entry.number
-                    self._discard_from(entries[:index], entry.numbers[0])
-                    self._forget_cancellations(entries[:index], entry.numbers[0])
+                    rerun_from = entry.numbers[0]
+                    self._discard_from(entries[:index], rerun_from)
+                    self._forget_cancellations(entries[:index], rerun_from)
                 failure = None
             elif is_record(entry):
                 failure = entry if entry.kind == Kind.FAILED else None
@@ -163,7 +170,7 @@ class Journal:
                 self.forgotten.add(entry.number)
 
     def _discard_from(self, entries: list[JournalEntry], number: int) -> None:
-        """Discard the operations that began with this entry or later."""
+        """Discard the operations from this entry on, except those that another branch had started before it."""
         first_entries = {entry.key: entry for entry in reversed(entries) if entry.kind in BEGINNINGS}
         chosen = next((entry for entry in first_entries.values() if entry.number == number), JournalEntry())
         for key, entry in first_entries.items():
@@ -181,7 +188,7 @@ class Journal:
                 self.forgotten.add(entry.number)
 
     def timeout_start_ms(self, begun: JournalEntry) -> int:
-        """A timeout that has not expired begins again when the run is resumed."""
+        """Return the log time from which a timeout counts. One that has not expired restarts with a resumed run."""
         following = self.undelivered[begun.key]
         expiry = following[0].number if following else self.seen + 1
         resume_times = [resume.time_ms for resume in self.resumes if resume.number < expiry]
@@ -189,7 +196,7 @@ class Journal:
 
     async def refresh(self, number: int | None = None) -> None:
         """Read the new entries, unless the entry with this number is known by now."""
-        async with self._reading:
+        async with self._refresh_lock:
             if number is None or number > self.seen:
                 for entry in await self._read(self.seen):
                     self._add(entry)
@@ -206,17 +213,18 @@ class Journal:
             checkpoint.reads_child_id = True
         checkpoint.received_signals = self.received_signals
         response = await self.store.write(checkpoint, txn, tasks)
-        if response.number == self.seen + 1:
+        if response.number == self.seen + 1:  # no other entry has come between, so nothing needs to be read
             entry.number = response.number
             entry.time_ms = response.time_ms
             if response.child_id:
                 entry.data = response.child_id.encode()
             self._add(entry)
         elif response.completed:
-            await self.refresh(response.number or None)
+            await self.refresh(response.number or None)  # 0: the response does not name the entry
         return response.completed
 
     async def _read(self, after: int) -> list[JournalEntry]:
+        """Return the entries after this number. Also updates the clock, and what the pages say about the run."""
         entries: list[JournalEntry] = []
         more = True
         while more:
@@ -232,6 +240,7 @@ class Journal:
         return entries
 
     async def _drop(self, entries: list[JournalEntry]) -> None:
+        """Delete entries from the cluster, in batches that fit into a request."""
         numbers: list[int] = []
         size = 0
         for entry in entries:
@@ -239,11 +248,12 @@ class Journal:
             size += entry.ByteSize()
             is_full = len(numbers) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
             if is_full or entry is entries[-1]:
-                await self.store.write(Checkpoint(drop=numbers), None, ())
+                await self.store.write(Checkpoint(drop=numbers), txn=None, tasks=())
                 numbers = []
                 size = 0
 
     def _add(self, entry: JournalEntry) -> None:
+        """Take an entry into this copy, unless it is known. Only an entry that still counts is indexed."""
         if entry.number <= self.seen:
             return
         key = entry.key
@@ -254,13 +264,13 @@ class Journal:
         if is_record(entry):
             self._last[key] = entry.number
             if entry.number <= self.loaded:
-                self.replayed = max(self.replayed, entry.number - 1)
+                self.replayed = max(self.replayed, entry.number - 1)  # its writer may have crashed at once
             if self.continued.number < entry.number <= self.loaded:
                 self.unseen_records.append(entry)
 
         if key in self.discarded or key == NOTE:
             return
-        if entry.call:
+        if entry.call:  # only the entries of operations have this hash, and not those from older workers
             self.keys[entry.call] = key
             self.branches.setdefault(entry.branch, entry.number)
         if entry.number in self.forgotten:
@@ -269,6 +279,7 @@ class Journal:
         self._index(entry)
 
     def _index(self, entry: JournalEntry) -> None:
+        """Add an entry to the indexes and to its slot, and notify the run."""
         kind = entry.kind
         key = entry.key
         if entry.call:

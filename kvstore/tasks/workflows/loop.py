@@ -79,10 +79,10 @@ class RunLoop(OrderedLoop):
         self.branches.outer_error = sys.exception()
         asyncio._leave_task(self.host, task)
         asyncio._set_running_loop(self)
-        sys.set_asyncgen_hooks(None, self._finalize_generator)
+        sys.set_asyncgen_hooks(firstiter=None, finalizer=self._finalize_generator)
         try:
             for _ in range(TURNS_MAX):
-                for _ in range(len(ready)):
+                for _ in range(len(ready)):  # the callbacks that these add wait for the next turn
                     handle = ready.popleft()
                     if handle.cancelled():
                         continue
@@ -125,6 +125,7 @@ class RunLoop(OrderedLoop):
             task.cancel()
 
     def _finalize_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Close an abandoned asynchronous generator on this loop, and not on the host."""
         with suppress(RuntimeError):  # the loop is closed
             self.call_soon_threadsafe(lambda: self.create_task(generator.aclose()))
 
@@ -150,6 +151,8 @@ class RunLoop(OrderedLoop):
     def call_later(
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
+        """Start a timer. It is recorded in the journal like a sleep, and so outlasts the worker."""
+
         async def fire(timer: Coroutine[Any, Any, None]) -> None:
             await timer
             self._ready.append(handle)

@@ -16,7 +16,10 @@ class OrderedLoop(asyncio.AbstractEventLoop):
 
 
 def _set(*items: Iterable[Any]) -> Any:
-    """`as_completed` starts its coroutines in the order of a set, which depends on their addresses."""
+    """Replaces `set` in `asyncio.tasks`, and keeps the order of the items on a workflow's loop.
+
+    `as_completed` starts its coroutines in the order of a set, which would depend on their addresses.
+    """
     if items and isinstance(asyncio._get_running_loop(), OrderedLoop):
         return dict.fromkeys(items[0]).keys()
     return set(*items)
@@ -29,7 +32,10 @@ _bound_loop = vars(asyncio.mixins._LoopBoundMixin)["_get_loop"]
 
 
 def _get_loop(primitive: object) -> Any:
-    """A lock that outlives a run must not be bound to its loop, or it would fail in other runs and in steps."""
+    """Replaces the method that binds a lock or a queue to the first loop that waits for it.
+
+    A lock that outlives a run must not be bound to the run's loop, or it would fail in other runs and in steps.
+    """
     loop = asyncio._get_running_loop()
     return loop if isinstance(loop, OrderedLoop) else _bound_loop(primitive)
 

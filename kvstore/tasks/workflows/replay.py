@@ -3,6 +3,8 @@
 An operation's *identity* is a digest of its name and arguments. Its *key* is that digest and a number, which tells
 equal operations apart. An operation *claims* the record that its own branch has made with the same call. Records of
 workers that knew no branches are claimed in the order of their numbers.
+
+A *record* is the first journal entry of an operation, and a *branch* is an asyncio task of the run.
 """
 
 from collections import OrderedDict, defaultdict
@@ -26,7 +28,7 @@ class Operation:
     branch: Branch
     call: int  # tells it from equal operations, whatever the order in which the branches run
     key: str = ""
-    record: int = 0  # the number of its first entry, if an earlier attempt has written that
+    record: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
     called_after: int = 0  # the newest entry that had been delivered when it was called
     is_handling: bool = False  # it was called while an exception was being handled
 
@@ -42,7 +44,7 @@ class Replay:
         self.delivered = journal.continued.number  # the newest entry that the replay has acted on
         self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
         self._taken = set(journal.discarded)  # the keys that are in use
-        self._counts: dict[str, int] = defaultdict(int)
+        self._counts: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
 
     def expect_more(self) -> None:
         """Take over the records that the journal has loaded."""
@@ -58,10 +60,11 @@ class Replay:
             self._patches[entry.key] = entry
 
     def identity(self, *values: object) -> str:
+        """Return a digest of the values. It changes whenever the run continues as new, so old records never match."""
         return digest(self._journal.continued.number, *values)
 
     def free_key(self, identity: str, branch: Branch | None = None) -> str:
-        """Return the next key for this identity that is neither in use, nor recorded for another call."""
+        """Allocate the next key for this identity that is neither in use, nor recorded for another call."""
         while True:
             self._counts[identity] += 1
             key = f"{identity}.{self._counts[identity]}"
@@ -92,6 +95,7 @@ class Replay:
         return self._journal.keys.get(operation.call)
 
     def claim(self, operation: Operation, key: str) -> None:
+        """Give the operation this key, and the record under it if an earlier attempt has written one."""
         self._taken.add(key)
         first = self._journal.first.get(key, 0)
         operation.key = key
@@ -127,5 +131,5 @@ def went_astray(line: str, difference: str) -> Failure:
 
 
 def unknown_patch(patch: JournalEntry) -> Failure:
-    """The run is put back for a worker with newer code."""
+    """Return the outcome that puts the run back for a worker with newer code."""
     return Failure(f"this worker's code does not know the patch {patch.name!r}", is_released=True, is_throttled=True)

@@ -28,9 +28,9 @@ async def set_status(value: object) -> None:
     async def write() -> None:
         await run.journal.write(run.entry(operation, Kind.VALUE, data=data), is_status=True)
 
-    status = run.status
+    previous_number = run.status  # of the entry that holds the status
     entry = await run.receive(Want(operation, write))
-    run.status = max(status, entry.number)
+    run.status = max(previous_number, entry.number)
 
 
 def is_replaying() -> bool:

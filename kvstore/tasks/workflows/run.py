@@ -1,5 +1,7 @@
 """A run in a worker's memory: it connects the operations of the workflow's function with the entries of the journal.
 
+An *operation* is one call of a step, a child, a sleep or a wait. A *branch* is an asyncio task of the run.
+
 The function runs on an event loop of its own (loop.py). An operation *wants* an entry, and may have an *action* that
 writes it. Whenever all branches are blocked, the run does the first of these that it can:
 
@@ -43,7 +45,8 @@ CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to retur
 CLOSE_ROUNDS: Final = 100  # how often a function is interrupted that goes on waiting
 BUSY_ROUNDS: Final = 30  # branches that have not blocked after this many calls of `run_ready` are taken to poll
 DELIVERIES_MAX: Final = 200  # a replay lets the worker's event loop turn after this many entries
-REASONS_MAX: Final = 10
+REASONS_MAX: Final = 10  # a suspension names at most this many things that the run waits for
+DUE_AT_ONCE_MS: Final = 1  # a time in the past; 0 would suspend the run without a limit
 
 
 def in_workflow() -> bool:
@@ -83,7 +86,7 @@ class Run(ABC):
         self.function = function  # the WorkflowFunction
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
         self.step_failures: dict[str, Failure] = {}  # by key: the tries of this attempt that await a retry
-        self.status = 0  # the number of the entry that holds the run's status
+        self.status = 0  # the number of the entry that holds the run's status, or 0
         self.closing_note = ""  # for the timeline, in the FAILED entry
         self.causes = Causes()
         self.loop = RunLoop(self, self._branches_type(self.refuse_io, journal.store.id))  # type: ignore[abstract]
@@ -94,10 +97,10 @@ class Run(ABC):
         self._attempt = current()
         self._actions = Actions(self._action_ended)
         self._changed = asyncio.Event()
-        self._error: BaseException | None = None
+        self._error: BaseException | None = None  # why `stop` has ended the attempt
         self._origin_ms: int | None = None  # the log time at which the loop's time was 0
-        self._busy_rounds = 0
-        self._io_sites: set[str] = set()
+        self._busy_rounds = 0  # the calls of `run_ready` in a row after which the branches were not blocked
+        self._io_sites: set[str] = set()  # the lines whose I/O has had its warning
 
         self._set_up()
         self._expect_more()
@@ -154,6 +157,7 @@ class Run(ABC):
         return
 
     def _must_pause(self, operation: Operation) -> bool:
+        """Whether an operation must yield to the event loop once before it begins to wait."""
         # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
         return operation.branch.was_thrown_into or self.is_closed
@@ -168,7 +172,12 @@ class Run(ABC):
         return self.replay.free_key(self.replay.identity(*identity))
 
     def operation(self, kind: str, name: str, *identity: object, variant: int = 0) -> Operation:
-        """Begin an operation. Its record is found by `kind`, `identity` and `variant`; its key lacks the last."""
+        """Begin an operation.
+
+        name: what the journal shows.
+        identity: the values that make its key, together with `kind`.
+        variant: tells apart the calls of a branch that have the same identity, such as timers by their duration.
+        """
         if asyncio.get_running_loop() is not self.loop:
             raise LookupError("this works only on the event loop on which the workflow's function was started")
         branch = self.loop.branches.current()
@@ -219,16 +228,19 @@ class Run(ABC):
 
     async def wait(self, operation: Operation, begun: JournalEntry, reason: str, signal: str = "") -> JournalEntry:
         """Wait for the signal, or until the `wait_ms` of the entry `begun` have passed."""
-        if not begun.HasField("wait_ms"):
+        if not begun.HasField("wait_ms"):  # the wait has no time limit
             return await self.receive(Want(operation, signal=signal, reason=reason, is_wait=True))
         start_ms = self.journal.timeout_start_ms(begun) if reason == "timeout" else begun.time_ms
         due_ms = start_ms + begun.wait_ms
         return await self.record(
-            operation, Kind.TIMEOUT, dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
+            operation, Kind.TIMEOUT, fields=dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
         )
 
     def _interrupt(self, want: Want) -> None:
-        """The end of an interrupted step is an event like any other. Its entry also keeps a late commit out."""
+        """Cancel a step, and record that once it has ended, unless it has an entry by then.
+
+        The entry fixes the order of events for later replays, and keeps the step from committing late.
+        """
 
         async def record() -> None:
             if not (want.done() or self.journal.undelivered[want.operation.key]):
@@ -262,7 +274,7 @@ class Run(ABC):
         """Return a coroutine that sleeps for a timer of asyncio."""
         wait_ms = None  # a timer beyond the longest duration never fires
         if 1000 * seconds <= DURATION_MS_MAX:
-            wait_ms = math.ceil(round(1000 * seconds, 3))
+            wait_ms = math.ceil(round(1000 * seconds, 3))  # a floating-point error must not add a millisecond
         operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
         if is_sleep:
             self.note_sleep(operation, wait_ms or 0)
@@ -276,11 +288,13 @@ class Run(ABC):
         return sleep()
 
     def refuse_io(self, what: str) -> BaseException:
+        """Fail the run for I/O outside a step. `what` describes the I/O, and may already name its line."""
         line = self.loop.branches.current().calling_line()
         where = "" if " at " in what else f" at {line}"
         return self.stop(Failure(f"the workflow's function {what}{where}; do I/O in a step", is_final=True))
 
     def allow_io(self, what: str = "") -> None:
+        """Admit I/O outside a step, or raise if this run may do none. If `what` names a call, warn once per line."""
         if not self.journal.store.allows_io or self.is_closed:
             raise self.stop(UNDECIDED)
         if not what:
@@ -310,6 +324,7 @@ class Run(ABC):
         self._changed.set()
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
+        """Note that a branch is about to raise. A subclass may return a future for which it must wait first."""
         branch.has_failed_before = self.is_replaying
         self.causes.add_timeouts(error, branch.last_timer)
         return None
@@ -358,7 +373,7 @@ class Run(ABC):
             await self._run_branches()
             if not await self._deliver_next():
                 break
-            if not delivered % DELIVERIES_MAX:
+            if delivered % DELIVERIES_MAX == 0:
                 await asyncio.sleep(0)
         if self._actions.due_ms and not self.journal.store.is_dry:
             self._actions.advance_to(self.journal.now_ms)
@@ -385,7 +400,7 @@ class Run(ABC):
     def _deliver(self) -> None:
         """Deliver the oldest entry, which advances the loop's time."""
         entry = self.deliveries.deliver()
-        if self._origin_ms is None and entry.key:
+        if self._origin_ms is None and entry.key:  # a signal has no key, and may be older than the run's start
             self._origin_ms = entry.time_ms - entry.took_ms
         if self._origin_ms is not None:
             self.loop.seconds = max(self.loop.seconds, (entry.time_ms - self._origin_ms) / 1000)
@@ -418,9 +433,10 @@ class Run(ABC):
             return False
 
     def _suspension(self) -> Suspension:
+        """Return what the run waits for. Raises `RunStopped` if nothing could ever wake it."""
         suspension = partial(Suspension, seen=self.journal.seen, received_signals=self.journal.received_signals)
         if self._is_handing_over:
-            return suspension(until_ms=1, reason="another worker")
+            return suspension(until_ms=DUE_AT_ONCE_MS, reason="another worker")
         if not self.deliveries.wants:
             lines = sorted({branch.blocked_line() for branch in self.loop.branches.live})
             problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"

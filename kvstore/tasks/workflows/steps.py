@@ -86,12 +86,15 @@ class StepDefaults:
             identity = self._identity(run, name, function, signature.normalise(args, kwargs))
         except TypeError as error:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
-        operation = run.operation("step", name, name, identity)
+        operation = run.operation("step", name, name, identity)  # the name is shown, and is also part of the key
         call = partial(function, *args, **kwargs)
         return await _Step(run, operation, call, signature, self._template, self._options).outcome()
 
     def _identity(self, run: Run, name: str, function: Any, arguments: object) -> str:
-        """Return a digest of the step's key or arguments. The module does not count, so a function can be moved."""
+        """Return a digest of the step's key or arguments. The module does not count, so a function can be moved.
+
+        Fails the run if another function has made a step with the same name and arguments.
+        """
         if "key" in self._options:
             return digest(self._options["key"])
         identity = digest(name, arguments)
@@ -136,12 +139,12 @@ def _name_of(function: Any) -> str:
 
 
 def _signature(name: str, function: Any) -> Signature:
-    inner = getattr(function, "__func__", function)
-    known = _signatures.setdefault(inner, {}) if inspect.isfunction(inner) else {}
+    inner = getattr(function, "__func__", function)  # a bound method is a new object each time
+    cached = _signatures.setdefault(inner, {}) if inspect.isfunction(inner) else {}
     is_bound = inner is not function
-    if is_bound not in known:
-        known[is_bound] = Signature(name, function, kind="step")
-    return known[is_bound]
+    if is_bound not in cached:
+        cached[is_bound] = Signature(name, function, kind="step")
+    return cached[is_bound]
 
 
 def decoded(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
@@ -173,12 +176,13 @@ class _Step:
     options: StepOptions
 
     async def outcome(self) -> Any:
+        """Follow the step's entries, trying it wherever the next one is missing. Return its result, or raise."""
         run = self.run
         operation = self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
-        entry = await run.receive(Want(operation, partial(self._try, 1)))
+        entry = await run.receive(Want(operation, partial(self._try, number=1)))
         while entry.kind == Kind.RETRY:
-            due_ms = 0
+            due_ms = 0  # at once
             if entry.state != CANCELLED:  # an interruption is no failed try
                 failures.append(entry.number)
                 due_ms = entry.time_ms + entry.wait_ms
@@ -190,7 +194,7 @@ class _Step:
         run.causes.steps.append(ReturnedStep(entry.number, operation.is_handling, operation.branch is run.root))
 
         unknown = run.unknown_result(entry)
-        if unknown is not None:
+        if unknown is not None:  # a dry run has not called the function
             return None if self.signature.returns_none else unknown
         result = decoded(run, self.signature.decode_result, entry.data)
         if operation.record and self.signature.contradicts(result):
@@ -225,7 +229,7 @@ class _Step:
                 _warn_of_lost_parts(error, entry)
 
         entry.took_ms = round(1000 * (loop.time() - started))
-        if wait_ms is not None:
+        if wait_ms is not None:  # another try follows, so the exception is not stored
             entry.kind = Kind.RETRY
             entry.data = b""
             entry.wait_ms = wait_ms
@@ -255,6 +259,7 @@ class _Step:
         return backoff_ms(options, number)
 
     async def _call_and_commit(self, number: int) -> None:
+        """Call the function, and commit its writes with its entry. Repeat both after a conflict with another write."""
         journal = self.run.journal
         loop = asyncio.get_running_loop()
         last_conditions = None
@@ -275,11 +280,13 @@ class _Step:
         raise StepFailed(CONDITION_FALSE)
 
     async def _call(self, attempt: Attempt) -> bytes:
+        """Call the function within its time limit, and return its encoded result."""
         running.set(attempt)
         seconds = self.template.run_timeout_ms / 1000
         limit = asyncio.timeout(seconds) if seconds else None
 
-        def must_wait() -> bool:
+        def cancel_thread() -> bool:
+            """Tell the thread that it is cancelled, and return whether to wait for its end."""
             attempt.is_cancelled = True
             has_timed_out = limit is not None and limit.expired()
             return not has_timed_out and not self.run.is_closed
@@ -287,7 +294,7 @@ class _Step:
         try:
             async with limit or nullcontext():
                 is_async = inspect.iscoroutinefunction(self.call.func)
-                result = self.call() if is_async else await call_in_thread(self.call, must_wait)
+                result = self.call() if is_async else await call_in_thread(self.call, cancel_thread)
                 if is_async or inspect.isawaitable(result):
                     check_async_connections()
                     result = await result

@@ -28,7 +28,7 @@ class Store:
     """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
 
     is_dry = False
-    allows_io = True  # outside steps
+    allows_io = True  # whether the workflow's function may do I/O outside steps
 
     def __init__(self, attempt: Attempt) -> None:
         if attempt._app is None:
@@ -51,6 +51,7 @@ class Store:
         return step
 
     async def read(self, after: int) -> TaskJournalResponse:
+        """Return a page of the journal. The first page may have come with the assignment, and needs no request."""
         assigned = self._attempt._journal
         self._attempt._journal = None
         if assigned is not None:
@@ -62,7 +63,7 @@ class Store:
             id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks or None, **txn_field(txn)
         )
         response = await self._retry(lambda: self._tasks._append_entry(request))
-        if response.number:
+        if response.number:  # an entry was appended
             self._attempt._on_append()
         return response
 
@@ -77,6 +78,7 @@ class Store:
         await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call through outages and rate limits. A rate limit shows in the task's progress."""
         reason = ""
         logged_at = 0.0
         is_held_back = False
@@ -129,9 +131,12 @@ class DryStore(Store):
 
     async def read(self, after: int) -> TaskJournalResponse:
         journal = self._journal
-        return TaskJournalResponse(serial=journal.serial, offset_ms=journal.offset_ms) if after else journal
+        if after == 0:  # the first read gets all entries, so later ones find none
+            return journal
+        return TaskJournalResponse(serial=journal.serial, offset_ms=journal.offset_ms)
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
+        """Pretend to append an entry. From then on the run rests on invented data, so it may do no more I/O."""
         if self._last - self.last_real >= INVENTED_MAX:
             raise RunStopped(UNDECIDED)
         if checkpoint.HasField("entry"):

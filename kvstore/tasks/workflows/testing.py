@@ -37,7 +37,7 @@ class InlineRun:
 
     def signal(self, name: str, value: object = None, *, kind: Any = None, after: Duration = 0) -> None:
         """Arrange for a signal to arrive this long after the start."""
-        data = txn.signal("", name, value, kind=kind).data
+        data = txn.signal("", name, value, kind=kind).data  # only encodes the value, so it needs no run's id
         self._events.append(
             pb.JournalEntry(kind=Kind.SIGNAL, name=name, data=data, time_ms=duration_ms("after", after))
         )
@@ -58,14 +58,14 @@ class InlineRun:
         expected = await cluster.run(task, self._events)
         self.keys = expected["keys"]
         self.elapsed = (cluster.now_ms - start_ms) / 1000
-        self.journal = [JournalEntry.of(entry, 0) for entry in cluster.journals[task.id]]
+        self.journal = [JournalEntry.of(entry, offset_ms=0) for entry in cluster.journals[task.id]]
 
         end = cluster.ends.get(task.id)
         if end is None:
             raise AssertionError(f"the run would wait for ever: {cluster.reasons[task.id]}")
         if self._crash:
-            for point, where in enumerate(cluster.crash_points, 1):
-                crashing = InlineCluster(function.app, self._keys, start_ms, cluster.values, crash_at=point)
+            for crash_number, where in enumerate(cluster.crash_points, start=1):
+                crashing = InlineCluster(function.app, self._keys, start_ms, cluster.values, crash_at=crash_number)
                 _assert_unchanged(expected, await crashing.run(task, self._events), where)
 
         if end.state == pb.CANCELLED:

@@ -33,6 +33,7 @@ _caller: ContextVar[Callable[[_Operation], Any] | None] = ContextVar("kvstore wo
 
 @cache
 def _threads(_process: int) -> Threads:
+    """Return the pool for a process id. A forked child has none of its parent's threads, and needs its own pool."""
     return Threads(is_daemon=True)  # a step that hangs must not keep a stopped worker from exiting
 
 
@@ -58,11 +59,15 @@ def _start(function: Callable[[], Any], done: Callable[[_Result], object], conte
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(done, result)
 
+    # The pool calls the lambda, marks its thread as idle, and then calls what the lambda has returned.
     _threads(os.getpid()).start(lambda: partial(report, context.run(call)))
 
 
 async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool]) -> R:
-    """must_wait: called when this is cancelled. It returns whether to wait for the thread, or to abandon it."""
+    """Call a function in a thread, and return its result.
+
+    must_wait: called when this is cancelled. It returns whether to wait for the thread, or to abandon it.
+    """
     results: asyncio.Queue[_Result] = asyncio.Queue()
     _start(function, results.put_nowait, copy_context())
     try:
@@ -93,17 +98,20 @@ async def run_branch(function: Callable[[], R]) -> R:
     """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
     loop = current_run().loop
     note_call = loop.branches.current().follow_thread()
-    inbox: asyncio.Queue[tuple[Any, Future[_Result] | None]] = asyncio.Queue()  # an operation, or the result at the end
+    # From the thread: (an operation, the future for its outcome), or at the end (the function's result, None).
+    inbox: asyncio.Queue[tuple[Any, Future[_Result] | None]] = asyncio.Queue()
     reply: Future[_Result] | None = None  # what the thread is waiting for
     is_over = False
 
     def receive(operation: _Operation | None, future: Future[_Result] | None) -> None:
+        """On the worker's loop: queue an operation of the thread, or cancel it if the branch is over."""
         if not is_over:
             inbox.put_nowait((operation, future))
         elif future is not None and not future.done():
             future.set_result((None, asyncio.CancelledError()))
 
     def call(operation: _Operation) -> Any:
+        """In the thread: hand an operation over, and block until it has an outcome."""
         note_call()
         future: Future[_Result] = Future()
         loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), future)
@@ -125,7 +133,7 @@ async def run_branch(function: Callable[[], R]) -> R:
     try:
         while True:
             item, reply = await loop.on_host(partial(turn, resume))
-            if reply is None:
+            if reply is None:  # the function has ended
                 return cast(R, _unpack(item))
             try:
                 value = await item()

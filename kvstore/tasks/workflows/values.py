@@ -1,6 +1,6 @@
 """Values that would differ between the replays of a run, unless they are recorded.
 
-Each has a name. If they were only counted, new code with one more of them would give each later one another's value.
+Each has a name. If they were matched by their order, a call that new code adds would shift all later values.
 """
 
 import json
@@ -20,6 +20,7 @@ from kvstore.tasks.workflows.threads import awaited
 async def now(name: str) -> datetime:
     """Return the cluster's time in UTC, as of when the run first came to this call. `name` says what it is for."""
     journal = current_run().journal
+    # The cluster gives the entry its log time. The offset from Unix time may change, so it is recorded too.
     entry = await _recorded("now", name, lambda: f'{{"offset_ms":{journal.offset_ms}}}')
     unix_ms = entry.time_ms - json.loads(entry.data)["offset_ms"]
     return datetime.fromtimestamp(unix_ms / 1000, UTC)
@@ -54,7 +55,8 @@ async def patched(name: str, *, retired: bool = False) -> bool:
     return await run.patched(name, retired=retired)
 
 
-async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEntry:
+async def _recorded(kind: str, name: str, make: Callable[[], str]) -> JournalEntry:
+    """Return the value's journal entry. If there is none yet, write one with the JSON text that `make` returns."""
     check_name("a value", name)
     run = current_run()
-    return await run.record(run.operation(what, name, name), Kind.VALUE, lambda: {"data": make().encode()})
+    return await run.record(run.operation(kind, name, name), Kind.VALUE, lambda: {"data": make().encode()})

@@ -33,7 +33,8 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     elif name:
         check_name("a sleep", name)
 
-    operation = run.operation("sleep", name, name or wait_ms)
+    identity = name or wait_ms
+    operation = run.operation("sleep", name, identity)
     if not name:
         run.note_sleep(operation, wait_ms)
     begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
@@ -66,7 +67,7 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     begun = await run.record(operation, Kind.WAIT, fields, signal=name)
     entry = begun
     if begun.kind == Kind.WAIT:
-        entry = await run.wait(operation, begun, f"signal {name}", name)
+        entry = await run.wait(operation, begun, reason=f"signal {name}", signal=name)
     if entry.kind == Kind.TIMEOUT:
         raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
     return _signal_value(run, entry, name, kind)
@@ -74,7 +75,7 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
 
 def _signal_value(run: Run, entry: JournalEntry, name: str, kind: Any) -> Any:
     unknown = run.unknown_result(entry)
-    if unknown is not None:
+    if unknown is not None:  # a dry run has invented the entry
         return unknown
 
     warn(codec.key_warning(f"the signal {name}", entry.data, kind))
@@ -94,7 +95,8 @@ def _checked_ms(option: str, value: Duration | datetime) -> int:
 
 
 def _remaining_ms(run: Run, value: Duration | datetime) -> int:
-    remaining_ms = _checked_ms("", value)
+    remaining_ms = _checked_ms("", value)  # it was validated before, so no error needs the option's name
     if isinstance(value, datetime):
-        remaining_ms -= run.journal.now_ms - run.journal.offset_ms
+        now_unix_ms = run.journal.now_ms - run.journal.offset_ms
+        remaining_ms -= now_unix_ms
     return max(remaining_ms, 0)

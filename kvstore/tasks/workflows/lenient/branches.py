@@ -1,4 +1,7 @@
-"""Branches that know where they were started, and how far a cancellation has come in them."""
+"""Branches that know where they were started, and how far a cancellation has come in them.
+
+A branch is an asyncio task of a workflow run. A `Site` is a line of the user's code, with the calls that led there.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -13,9 +16,9 @@ from kvstore.tasks.workflows.lenient.sites import Site, site_of
 @final
 class LenientBranch(Branch):
     branches: "LenientBranches"
-    depth = 0
+    depth = 0  # the number of its ancestors
     site = Site()  # where it was started
-    position = 0  # the record of its last operation, in a replay
+    position = 0  # in a replay: the number of the first journal entry of its last operation
     has_seen_cancel = False  # `Cancelled` was raised in it
     is_persisting = False  # it has come back to its work after that
     late_parent: "LenientBranch | None" = None  # its parent, if it was started after the cancellation began
@@ -34,6 +37,7 @@ class LenientBranch(Branch):
         return site_of(calling_frames(), self.site)
 
     def follow_thread(self) -> Callable[[], None]:
+        """Return a function that sets `site` from a thread's stack, which the branch's own stack does not show."""
         start = self.site
 
         def note_site() -> None:
@@ -49,7 +53,7 @@ class LenientBranch(Branch):
         return self.site.is_exiting or super().is_exiting
 
     def result(self) -> Any:
-        """A branch that gets `Cancelled` from this call has seen the cancellation too."""
+        """Return the task's result. If that raises `Cancelled`, note that the calling branch has seen it too."""
         try:
             return super().result()
         except Exception as error:
@@ -61,7 +65,7 @@ class LenientBranch(Branch):
     def throw(self, error: Exception) -> None:
         """Raise an exception where the branch is blocked."""
         if self.awaited is None or self.awaited.done():
-            self._watched.to_throw = error
+            self._watched.to_throw = error  # the branch is about to resume, and gets the error then
         else:
             self.awaited.set_exception(error)
 

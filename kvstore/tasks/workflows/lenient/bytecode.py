@@ -9,7 +9,8 @@ from typing import Any, Final, NamedTuple, cast
 
 from kvstore.tasks.workflows.identity import short_digest
 
-# A frame is at such an instruction while other code runs. The compiler gives some others the line of a neighbour.
+# The instructions that call other code. Only their lines count, since the compiler may give other instructions the
+# line of a neighbour.
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX", "SEND", "FOR_ITER", "BEFORE_WITH", "LOAD_ATTR")
 _cached: Final = lru_cache(maxsize=4096)
 
@@ -43,9 +44,9 @@ def line_digest(line: Line) -> int:
     """Return a digest of a line's names, constants and operators. The instructions differ between Python versions."""
     words: set[str] = set()
     for instruction in _instructions(line.code).get(line.number, ()):
-        if instruction.opname == "KW_NAMES":
+        if instruction.opname == "KW_NAMES":  # the keywords of a call, which newer versions load as a constant
             words.update(line.code.co_consts[instruction.arg or 0])
-        elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":
+        elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":  # only newer versions index with it
             words.add(instruction.argrepr)
         elif instruction.opname.startswith("LOAD_"):
             values = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
@@ -82,7 +83,7 @@ def _handlers(code: CodeType) -> list[frozenset[int]]:
     blocks: dict[int, set[int]] = {}  # the lines of each handler, by its target
     starts: set[int] = set()  # the offset at which each handler begins
     for first, second in pairwise(instructions):
-        if first.opname == "PUSH_EXC_INFO" and second.opname != "WITH_EXCEPT_START":
+        if first.opname == "PUSH_EXC_INFO" and second.opname != "WITH_EXCEPT_START":  # not the exit of a `with`
             blocks[targets[first.offset]] = set()
             starts.add(first.offset)
 

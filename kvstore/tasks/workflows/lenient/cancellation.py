@@ -1,4 +1,4 @@
-"""The cancellation of a run.
+"""The cancellation of a run, whose asyncio tasks are its *branches*. It has four steps.
 
 1. No further step starts. The running steps finish, so that the function knows what it has to compensate. So does the
    compensation of an earlier failure.
@@ -32,7 +32,7 @@ from kvstore.tasks.workflows.replay import Operation
 log = Logger(__name__)
 
 REFUSALS_MAX: Final = 10_000  # a branch that catches `Cancelled` this often would never stop
-NAMES_MAX: Final = 10
+NAMES_MAX: Final = 10  # in a log line or a note
 
 
 @final
@@ -53,7 +53,7 @@ class Cancellation:
         self._causes = causes
         self._stop = stop
         self._branches = cast(LenientBranches, loop.branches)
-        self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
+        self._work: set[tuple[int, str]] = set()  # the call sites and names of the operations outside of handlers
         self.refused: list[LenientOperation] = []  # the operations that got `Cancelled` before they began
         self._refusals: Counter[LenientBranch] = Counter()
         # By branch and site: the branch's refusals when a handler first paused there after the cancellation.
@@ -73,25 +73,32 @@ class Cancellation:
 
     @property
     def is_requested(self) -> bool:
+        """Whether the journal has a request to cancel, and step 3 has not been taken yet."""
         return bool(self._journal.cancel_requests) and not self.is_raised
 
     @property
     def closed_from(self) -> float:
-        """What arrives after a request must not overtake it: it may be the end of a child that was cancelled."""
+        """The number of the entry from which signals and the ends of children are held back, or infinity.
+
+        They must not overtake the request, because a child may have ended through this very cancellation.
+        """
         if not self.is_requested:
             return inf
         return self._journal.cancel_requests[0]
 
     def goes_first(self, want: Want) -> bool:
-        """Cleanup and the compensation of a failure go first. So does what new code runs before recorded steps."""
+        """Whether the cancellation waits for this operation.
+
+        It waits for cleanup, for the compensation of a failure, and for what new code runs before recorded steps.
+        """
         if want.is_wait:
             return False
         operation = operation_of(want)
         if want.is_interrupted or _is_cleanup(operation):
             return True
-        if want.due_ms:
+        if want.due_ms:  # a step that waits for its retry
             return False
-        limit = self._journal.cancelling or inf
+        limit = self._journal.cancelling or inf  # the records after a CANCELLING entry are compensation
         return self._replay.is_behind(operation.branch, limit) or self._replay.is_placed(operation)
 
     @property
@@ -99,7 +106,7 @@ class Cancellation:
         return self.is_requested and not any(map(self.goes_first, self._deliveries.wants))
 
     def begin(self) -> str:
-        """Return the note of the CANCELLING entry."""
+        """Mark step 2 as begun, log the steps that will not run, and return the note of the CANCELLING entry."""
         self._has_begun = True
         return self.report_skipped([want.operation for want in self._deliveries.wants])
 
@@ -121,6 +128,7 @@ class Cancellation:
             self._warn_of_interrupted_cleanup(operation_of(want))
             if want.operation.kind != "timer" and not want.done():  # a timeout may enclose the compensation
                 want.set_exception(self.error())
+        # Release the entries that `closed_from` has held back.
         for slot in list(self._journal.undelivered):
             self._deliveries.offer(slot)
 
@@ -135,6 +143,7 @@ class Cancellation:
             log_once(log, text, task=store.id, line=operation.site.line)
 
     def error(self) -> Exception:
+        """Make a `Cancelled`, and note the entries that cause it, which the run forgets if it is resumed."""
         numbers = [*self._journal.cancel_requests, self._journal.cancelling]
         return self._causes.add(Cancelled(self._journal.store.id), numbers)
 
@@ -150,10 +159,11 @@ class Cancellation:
         self.check_repetition(operation)
 
     def check_repetition(self, operation: LenientOperation) -> None:
-        """A branch that has caught the exception may clean up after the `except` block, but not resume its loop.
+        """Before the cancellation, remember the operation as work. After it, raise if the operation repeats work.
 
-        One that tries to is *persisting*. It can then only compensate and clean up, and not pause between its tries.
-        It gets `Cancelled` again, because an `except Exception` around the loop may have to compensate.
+        A branch that has caught the exception may clean up after the `except` block, but not resume its loop. One that
+        tries to is *persisting*. It can then only compensate and clean up, and not pause between its tries. It gets
+        `Cancelled` again, because an `except Exception` around the loop may have to compensate.
         """
         operation.is_checked = self.is_raised
         if self.is_raised:
@@ -163,6 +173,7 @@ class Cancellation:
             self._work.add((operation.site.path, operation.name))
 
     def _is_repetition(self, operation: LenientOperation) -> bool:
+        """Whether a cancelled branch is resuming its work. Also remembers the first pause at each line of a handler."""
         branch = operation.branch
         if not _is_cleanup(operation):
             return branch.is_persisting or (operation.site.path, operation.name) in self._work
@@ -175,6 +186,7 @@ class Cancellation:
         return refusals != refusals_at_first_pause
 
     def _refuse(self, operation: LenientOperation) -> BaseException:
+        """Mark the operation's branch as persisting, and return the exception to raise in it."""
         self.refused.append(operation)
         branch: LenientBranch | None = operation.branch
         while branch is not None and branch.has_seen_cancel:
@@ -189,7 +201,7 @@ class Cancellation:
 
     def delay_end(self, branch: LenientBranch, error: Exception) -> asyncio.Future[None] | None:
         """Return a future that keeps a branch from ending with `Cancelled` before step 4, or None if it may end."""
-        if not self.is_raised or branch.depth == 0:
+        if not self.is_raised or branch.depth == 0:  # the function's own branch has no siblings to wait for
             return None
         if not has_cancelled(error):
             return None
@@ -205,14 +217,15 @@ class Cancellation:
         self._ending = {branch: future for branch, future in self._ending.items() if not future.done()}
         live = cast(dict[LenientBranch, None], self._branches.live)
         unaware = [branch for branch in live if _is_unaware(branch)]
-        depth = max([branch.depth for branch in (*unaware, *self._ending)], default=-1)
+        depths = [branch.depth for branch in (*unaware, *self._ending)]
+        depth = max(depths, default=0)
 
         innermost = [branch for branch in unaware if branch.depth == depth]
         if innermost:
             self._raise_in(innermost)
         else:
             self._pass_to_parents([branch for branch in self._ending if branch.depth == depth])
-        return depth >= 0
+        return bool(depths)
 
     def _raise_in(self, branches: list[LenientBranch]) -> None:
         for branch in branches:  # one at a time, since the first may release a lock that the next one waits for
@@ -220,7 +233,7 @@ class Cancellation:
                 continue
             branch.throw(self.error())
             self._loop.run_ready()
-            if self._loop.host_calls:
+            if self._loop.host_calls:  # the branch goes on outside the run's loop, and must get its turn first
                 return
 
     def _pass_to_parents(self, branches: list[LenientBranch]) -> None:

@@ -1,4 +1,9 @@
-"""Deliveries to the operations that new code has moved or inserted."""
+"""Deliveries to the operations that new code has moved or inserted.
+
+A *want* is an operation's request for a journal entry. An operation that has found no record of its own call is
+*unmatched*. If new code has moved it, it *adopts* the record of an equal call, and is that record's *heir*. If new code
+has inserted it into the past, it has a *place*: the number of the entry before which its own entries are delivered.
+"""
 
 from collections import defaultdict
 from math import inf
@@ -66,6 +71,7 @@ class LenientDeliveries(Deliveries):
         return self._journal.cancelling or inf
 
     def oldest(self, closed_from: float) -> float:
+        """Let unmatched operations adopt the records whose turn has come. Then return the rank of the next entry."""
         while True:
             rank = super().oldest(closed_from)
             if not self._unmatched:
@@ -86,12 +92,12 @@ class LenientDeliveries(Deliveries):
 
         receiver = min(events, key=lambda want: events[want].number)
         self._replay.promoted = events[receiver]
-        self._deliver_from(receiver.slots[-1], receiver)
+        self._deliver_from(_event_slot(receiver), receiver)
         return True
 
     def _next_event(self, want: Want) -> JournalEntry | None:
         """Return the signal or the end of a child that is there for an inserted operation."""
-        entries = self._journal.undelivered.get(want.slots[-1])
+        entries = self._journal.undelivered.get(_event_slot(want))
         if not entries or not self._replay.is_placed(operation_of(want)):
             return None
         entry = entries[0]
@@ -103,7 +109,7 @@ class LenientDeliveries(Deliveries):
         """Let a waiting operation claim a record that another call has made."""
         self.remove(want)
         self._replay.claim(want.operation, key)
-        operation_of(want).place = 0
+        operation_of(want).place = 0  # it has a record, so it is not inserted after all
         self.add(want)
 
     def _adopt_equal(self, before: float) -> bool:
@@ -145,6 +151,11 @@ class LenientDeliveries(Deliveries):
         if similar and record.branch not in self._branches.live_ids:
             return similar[0]
         return None
+
+
+def _event_slot(want: Want) -> str:
+    """Return the slot of the want's signal, or else its own slot, in which the end of a child arrives."""
+    return want.slots[-1]
 
 
 def _is_unstarted(want: Want) -> bool:

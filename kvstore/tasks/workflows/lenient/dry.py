@@ -25,7 +25,7 @@ _USES: Final = (  # the special methods of an unknown result
 
 @final
 class Unknown:
-    """The result of a step or a child that a dry run has not started."""
+    """The result of a step or a child that a dry run has not started. Any use of it ends that run undecided."""
 
     def __init__(self, run: Run) -> None:
         self.__run = run
@@ -55,6 +55,7 @@ class Guesses:
         replay.guess = self._guess
 
     def _guess(self, operation: LenientOperation) -> str | None:
+        """Return the key of the record that the operation may replace, or None. Notes the guess, or its refutation."""
         if operation.identity in self.verdicts:
             self.is_refuted = True
         if self.is_refuted or not self._is_new_effect(operation):
@@ -87,7 +88,7 @@ class Guesses:
 class Finding(NamedTuple):
     failure: Failure | None  # why a real attempt would stop
     is_complete: bool  # the dry run has come to the end of the journal
-    added: set[str]  # as in `LenientReplay`
+    added: set[str]  # the identities of the steps and children without a record that came before unclaimed records
     unused: Sequence[JournalEntry] = ()  # the unclaimed records of steps and children
 
 
@@ -106,15 +107,16 @@ async def find_out(start: Callable[[], Awaitable[DryRun]]) -> Finding:
         return finding
     if finding.is_complete or not finding.added:
         return finding
-    if finding.failure is not None and finding.failure.is_released:
+    if finding.failure is not None and finding.failure.is_released:  # an unknown patch, which needs newer code
         return finding
 
     run = await start()
+    # A guess gives a step the result of another one, which must not lead to real I/O.
     run.journal.store.allows_io = False
     guesses = Guesses(run.replay)
     await run.play()
     if guesses.is_refuted:
         return finding._replace(failure=None)
-    if guesses.verdicts and run.replay.is_exhausted:
+    if guesses.verdicts and run.replay.is_exhausted:  # the rest of the journal fits the guesses
         return finding._replace(failure=next(iter(guesses.verdicts.values())))
     return finding

@@ -1,5 +1,8 @@
 """Makes what new code inserts into the past of a run take no time there.
 
+An *operation* is a call such as a step or a sleep. In a replay it *claims* its *record*, the first journal entry that
+an earlier attempt wrote for it. `replay.passed` is the number of the newest entry that the replay has delivered.
+
 An inserted operation gets a *place*: its entries count as if they came just before the entry with that number. Until
 it has ended, it *holds* the replay: no later entry is delivered, and nothing else starts. Its entries are stamped with
 the place, so later replays have the same order.
@@ -20,7 +23,7 @@ from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
 class Probe(NamedTuple):
-    """What a dry run has found that took each operation without a record for an inserted one."""
+    """The result of a dry run that has treated each operation without a record as inserted."""
 
     missed: frozenset[str] = frozenset()  # the keys of the records that it has not claimed
     reach: float = inf  # it cannot tell whether the function claims the records after this entry
@@ -41,7 +44,7 @@ class Insertions:
         self._is_holding = False
 
     def is_passing_record(self, before: float) -> bool:
-        """Whether the delivery of this entry would pass a record that a new or inserted operation may lead to."""
+        """Whether an unclaimed record precedes the entry `before`, and a new or inserted operation may lead to it."""
         if not self._deliveries.has_unmatched and not self._has_insertion_here:
             return False
         return self._replay.next_unclaimed(self._replay.passed) < before
@@ -90,7 +93,7 @@ class Insertions:
 
     def missed_record(self, before: float) -> JournalEntry | None:
         """Return the record at which the replay is stuck, or may be if there is no probe yet."""
-        probe = self.probe or Probe()
+        probe = self.probe or Probe()  # an empty probe takes no record for removed
         for record in self._replay.unclaimed.values():
             if record.number >= before:
                 break
@@ -100,8 +103,11 @@ class Insertions:
                 return record
         return None
 
-    def holds(self, missed: JournalEntry | None) -> bool:
-        """Return whether the replay must wait for an inserted operation. If it is stuck, find that operation."""
+    def update_hold(self, missed: JournalEntry | None) -> bool:
+        """Decide whether the replay waits for an inserted operation. Return that, and remember it for `may_start`.
+
+        missed: the record at which the replay is stuck, or None. The operations that block it are inserted first.
+        """
         replay = self._replay
         self._is_holding = False
         if missed is None and not self._has_insertion_here:
@@ -145,6 +151,7 @@ class Insertions:
         return [operation for operation in suspects if operation.called_after == latest]
 
     def _may_hold(self, operation: LenientOperation, missed: JournalEntry | None) -> bool:
+        """Whether the replay may wait for this operation. It always may for a step, and never for a timeout."""
         if not operation.may_wait:
             return not operation.is_timeout
 
@@ -159,6 +166,7 @@ class Insertions:
         return missed.branch == operation.branch.id and self._replay.is_early
 
     def _is_added_timeout(self, operation: LenientOperation) -> bool:
+        """Whether new code has started this timeout at the replay's current point."""
         if not operation.is_timeout or operation.is_matched:
             return False
         return operation.called_after == self._replay.passed and not self._replay.may_adopt(operation)

@@ -1,4 +1,8 @@
-"""What lenient mode knows about an operation, in memory and in the stamps of its entries."""
+"""What lenient mode knows about an operation, in memory and in the stamps of its entries.
+
+An operation is one call of a step, a child, a sleep or a wait. Its *record* is its first entry in the journal. The
+integers that refer to entries are their numbers, which start at 1, so 0 means none.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -14,9 +18,14 @@ from kvstore.tasks.workflows.replay import Operation
 
 
 class Stamp(NamedTuple):
-    """How far a run had come when it wrote an entry. stamps.py makes and interprets stamps."""
+    """How far a run had come when it wrote an entry. stamps.py makes and interprets stamps.
 
-    place: int = 0  # see insertions.py
+    Its layout in `JournalEntry.numbers` is:
+
+        LENIENT_STAMP, place, line, settled_until, len(unrecorded), *unrecorded, *signalled
+    """
+
+    place: int = 0  # as in `LenientOperation`
     line: int = 0  # as in `LenientOperation`
     settled_until: int = 0  # each operation that was called before the delivery of this entry has a record,
     unrecorded: Sequence[int] = ()  # except for those with these `short_call`s
@@ -40,43 +49,49 @@ class LenientOperation(Operation):
     branch: LenientBranch
     site: Site = field(init=False)
     handled: str = ""  # the exception that was being handled, if it is known
-    wait_ms: int = 0  # of a sleep without a name
-    line: int = 0  # the `Site.code_digest` of an `asyncio.sleep`
+    wait_ms: int = 0  # the duration of a sleep without a name; 0 for any other operation
+    line: int = 0  # for an `asyncio.sleep`, a digest of the calling line's code; otherwise 0
     is_checked: bool = False  # the run's cancellation has let it begin
     is_dropped: bool = False  # the function has cancelled it
     is_matched: bool = False  # its key is final
     is_inserted: bool = False  # new code has run it before operations that were recorded earlier
-    place: int = 0  # see insertions.py
+    place: int = 0  # if new code has inserted it: the entry before which its own entries are delivered
     # If it has no record: the replay's position at the call, and the first record delivered after its own entry.
-    after: int = 0
-    before: float = inf
+    previous_record: int = 0
+    next_record: float = inf
 
     def __post_init__(self) -> None:
         self.site = self.branch.calling_site()
 
     @property
     def short_call(self) -> int:
+        """The hash that identifies this call, cut to fit into a stamp."""
         return self.call % 2**49  # seven bytes in an entry
 
     @property
     def is_timeout(self) -> bool:
+        """Whether this is a timer of asyncio other than a sleep, such as that of `asyncio.timeout`."""
         return self.kind == "timer" and not self.line
 
     @property
     def may_wait(self) -> bool:
+        """Whether it blocks its branch until a time, a signal or the end of a child."""
         return self.kind in ("sleep", "timer", "wait", "result") and not self.is_timeout
 
     def has_line_of(self, record: JournalEntry) -> bool:
         """Whether the record of a timer comes from the same line of code. Timeouts have no line."""
         if not self.line:
-            return not record.data
+            return not record.data  # a timeout matches any timeout, whose record has no data
         line = line_of(record)
         if isinstance(line, int):
             return line == self.line
         return line == self.site.text_digest
 
     def precedes(self, record: JournalEntry) -> bool:
-        """Whether an equal record is that of a later round. A sleep has none of its own if its duration has changed."""
+        """Whether this is a sleep, and an equal record belongs to a later call in its branch, as in a loop.
+
+        The sleep would have claimed its own record at once. It has none if new code has changed its duration.
+        """
         if not self.wait_ms or not record.call:
             return False
         return record.branch == self.branch.id

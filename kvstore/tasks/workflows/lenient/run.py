@@ -2,6 +2,17 @@
 
 This class connects the parts of the mode: cancellation.py raises `Cancelled`, insertions.py and sleeps.py fit changed
 code into the run's past, and replay.py and dry.py stop a replay that would repeat an effect.
+
+Terms:
+
+- An *operation* is one call of a step, a child, a sleep or a wait. A *want* is its request for a journal entry.
+- A *branch* is an asyncio task of the run. The *root* is the branch of the workflow's function.
+- A replayed operation *claims* its *record*, the first entry that an earlier attempt wrote for it. A replay *goes
+  astray* if a new step replaces a record.
+- Entries are delivered by their *rank*, which is normally their number. An operation that new code has *inserted*
+  before entry N has the *place* N, and its entries have the rank N - 0.5. Infinity means that no entry is next.
+- A *dry run* replays a copy of the journal without any effect, and invents the missing entries. A *probe* is a dry run
+  that also skips added waits, to find the records that the code no longer claims.
 """
 
 import asyncio
@@ -17,7 +28,7 @@ from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.workflows.branches import Branch, is_handling
-from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.deliveries import ALL_EVENTS, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.journal import EFFECTS, Kind
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
@@ -44,10 +55,15 @@ class LenientRun(Run):
     replay: LenientReplay
     deliveries: LenientDeliveries
     root: LenientBranch
+    _cancellation: Cancellation
+    _insertions: Insertions
+    _stamps: Stamps
+    _is_probe: bool
     _branches_type = LenientBranches
     _operation_type = LenientOperation
 
     def _set_up(self) -> None:
+        """Create the parts of this mode. The constructor of `Run` calls this."""
         journal = self.journal
         self.replay = LenientReplay(journal)
         self.deliveries = LenientDeliveries(journal, self.replay, cast(LenientBranches, self.loop.branches))
@@ -57,31 +73,33 @@ class LenientRun(Run):
         self._is_probe = False
 
     def _expect_more(self) -> None:
-        self._insertions.probe = None
+        self._insertions.probe = None  # it has not seen the new records
         self._stamps.read()
         super()._expect_more()
 
     def release(self) -> None:
         super().release()
-        if not hasattr(self, "journal"):
+        if not hasattr(self, "journal"):  # `Run.release` deletes that only if nothing is running any more
             del self._cancellation, self._insertions, self._stamps
 
     # Operations
 
     def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
+        """Make an entry, with a stamp that tells later replays how far the run had come."""
         assert isinstance(operation, LenientOperation)
         entry = super().entry(operation, kind, **fields)
         entry.is_inserted = self.replay.is_early
-        is_late = operation.is_dropped and kind != Kind.RETRY
+        is_late = operation.is_dropped and kind != Kind.RETRY  # it ends although the function has cancelled it
         stamp = self._stamps.make(operation, is_late=is_late)
         entry.numbers.extend(stamp.numbers())
-        if kind == Kind.SLEEP and operation.line:
+        if kind == Kind.SLEEP and operation.line:  # an `asyncio.sleep`, which version 0.3 finds by its line's text
             entry.data = operation.site.text_digest
         elif kind == Kind.WAIT and self._is_probe:
             entry.kind = Kind.VALUE  # stands for the signal of an added wait
         return entry
 
     def note_sleep(self, operation: Operation, wait_ms: int, /) -> None:
+        """Note what identifies a sleep. Raises `Cancelled` if a cancelled branch repeats an `asyncio.sleep`."""
         assert isinstance(operation, LenientOperation)
         operation.wait_ms = wait_ms
         if operation.kind == "timer":
@@ -91,6 +109,7 @@ class LenientRun(Run):
             self._cancellation.check_repetition(operation)
 
     async def patched(self, name: str, *, retired: bool) -> bool:
+        """Return the recorded answer. Without one, record False if the run has passed this point, and else True."""
         if retired:
             return True
         operation = cast(LenientOperation, self.operation("patch", name, name))
@@ -105,6 +124,7 @@ class LenientRun(Run):
         return entry.data != b"false"
 
     def _is_inserted(self, operation: LenientOperation) -> bool:
+        """Whether the stamps prove that new code has added this call to a part of the run that is over."""
         if not self.is_repeatable or operation not in self.replay.unrecorded:
             return False
         return self._stamps.is_new(operation) and not self.replay.may_adopt(operation)
@@ -113,11 +133,12 @@ class LenientRun(Run):
         return super()._must_pause(operation) or self.is_cancelled
 
     def _admit(self, want: Want, /) -> None:
+        """Check an operation before it waits: raise `Cancelled`, insert it, or note that it may replace a record."""
         operation = operation_of(want)
         if operation.is_handling and self.replay.unclaimed:
             error = sys.exception()
             if error is not None:
-                operation.handled = repr(error)
+                operation.handled = repr(error)  # for the message, if the replay goes astray
 
         self._cancellation.check(operation)
         if self._is_inserted(operation):
@@ -139,6 +160,7 @@ class LenientRun(Run):
     # The attempt
 
     async def advance(self) -> Suspension | None:
+        """Run the function until it finishes or can be suspended. Then check the records that it has not claimed."""
         suspension = await super().advance()
         if self.replay.unclaimed and self._has_claimed_all:
             failure = self.replay.verdict(is_complete=True)
@@ -174,7 +196,7 @@ class LenientRun(Run):
 
     @property
     def _has_claimed_all(self) -> bool:
-        """No further records would be claimed, as they might after a wait that new code has added."""
+        """Whether the replay will claim no further records. It still may after a pending step or an added wait."""
         if self.is_finished or self.replay.is_exhausted:
             return True
         if self._actions.ready_steps:
@@ -182,12 +204,13 @@ class LenientRun(Run):
         return not any(_is_added(operation_of(want)) for want in self.deliveries.wants)
 
     async def _deliver_all(self) -> None:
-        """Also make sure that no action starts in a replay that goes astray."""
+        """Deliver all entries, and raise `RunStopped` before any action starts in a replay that goes astray."""
         while True:
             await super()._deliver_all()
             if not self._needs_verdict():
                 return
             self.replay.is_unchecked = False
+            # Assume the worst: that no further record is claimed. Only if that fails is a dry run needed.
             may_go_astray = self.replay.verdict(is_complete=True) is not None
             if may_go_astray:
                 failure = await self._look_ahead()
@@ -203,17 +226,22 @@ class LenientRun(Run):
         return self._cancellation.is_requested
 
     async def _deliver_next(self) -> bool:
+        """Make one move: spread the cancellation, examine changed code, or deliver an entry.
+
+        Returns False if there is nothing to do. After True, the branches run, and this is called again.
+        """
         cancellation = self._cancellation
         self.replay.note_blocked()
         if cancellation.spread():
             return True
 
         # A signal must not go to a branch that the function has left behind.
-        closed_from = 0 if self.root.done() else cancellation.closed_from
+        closed_from = ALL_EVENTS if self.root.done() else cancellation.closed_from
         rank = self.deliveries.oldest(closed_from)
         if self.replay.unclaimed and await self._examine_change(rank):
             return True
-        if self._is_held(rank):
+        if self._hold_for_insertions(rank):
+            # Only the inserted operation may go on, with a signal or a child's end that has arrived for it.
             if self.deliveries.promote(closed_from):
                 return True
             rank = inf
@@ -224,7 +252,7 @@ class LenientRun(Run):
             cancellation.raise_in_operations()
         elif rank == inf:
             return False
-        elif rank % 1:  # an entry with a place does not advance the loop's time
+        elif rank != int(rank):  # the entry has a place, so it must not advance the loop's time
             self.deliveries.deliver()
         else:
             self._deliver()
@@ -232,7 +260,8 @@ class LenientRun(Run):
 
     def _is_cancelled_before(self, rank: float) -> bool:
         """Whether the turn of the CANCELLING entry has come."""
-        if not 0 < self.journal.cancelling < rank:
+        cancelling = self.journal.cancelling  # the entry's number, or 0 if there is none
+        if not cancelling or cancelling >= rank:
             return False
         return not self.is_finished and self._cancellation.may_begin
 
@@ -242,7 +271,10 @@ class LenientRun(Run):
         return rank > place - PLACE_LEAD
 
     async def _examine_change(self, rank: float) -> bool:
-        """If the replay is about to pass a record, find out why. Returns whether something may have changed."""
+        """If the next delivery would skip an unclaimed record, run a probe, or give the record to a changed sleep.
+
+        Returns whether it has done either, so that the next entry must be chosen again.
+        """
         insertions = self._insertions
         if self._is_probe or not self._is_ahead(rank):
             return False
@@ -254,8 +286,8 @@ class LenientRun(Run):
             return True
         return adopt_changed_sleep(self.replay, self.deliveries, insertions.probe)
 
-    def _is_held(self, rank: float) -> bool:
-        """Whether the entry with this rank must wait for an inserted operation."""
+    def _hold_for_insertions(self, rank: float) -> bool:
+        """Insert the operations that keep the function from a record, and return whether this entry waits for one."""
         if not self._is_ahead(rank):
             return False
         insertions = self._insertions
@@ -264,15 +296,17 @@ class LenientRun(Run):
         missed = None
         if not self.root.done() and insertions.is_passing_record(before):
             missed = insertions.missed_record(before)
-        return insertions.holds(missed)
+        return insertions.update_hold(missed)
 
     def _start_actions(self) -> None:
+        """Start the ready steps and writes. If a cancellation is due, begin it instead, once nothing is running."""
         actions = self._actions
         cancellation = self._cancellation
         if not actions.steps and cancellation.may_begin:
             if not actions.writes:
                 self._refuse_cancellation_in_past()
-                actions.start(partial(self.cancel_children, cancellation.begin()), actions.steps, copy_context())
+                note = cancellation.begin()
+                actions.start(partial(self.cancel_children, note), actions.steps, copy_context())
         elif not cancellation.is_beginning:
             actions.start_ready(self._may_start)
 
@@ -283,7 +317,7 @@ class LenientRun(Run):
         record = self._insertions.ended_behind_wait()
         if record is not None:
             past = f"entry {record.number} of the journal, {describe(record)}"
-            raise RunStopped(went_astray("", f"it is cancelled at a wait that was added before {past}"))
+            raise RunStopped(went_astray(line="", difference=f"it is cancelled at a wait that was added before {past}"))
 
     def _may_start(self, want: Want) -> bool:
         is_stopped = want.is_effect and self._cancellation.is_requested
@@ -297,7 +331,10 @@ class LenientRun(Run):
         return super().result()
 
     def _has_ignored_cancel(self) -> bool:
-        """Only a function that has caught `Cancelled` itself, and has not tried to go on, may end its run otherwise."""
+        """Whether the run counts as cancelled although its function has not ended with `Cancelled`.
+
+        That is so if the function has continued as new, has tried to resume its work, or has never got the exception.
+        """
         if self.root.cancelled():
             return False
         error = self.root.exception()
@@ -328,11 +365,12 @@ class LenientRun(Run):
         return None
 
     async def _dry_run(self) -> "LenientRun":
+        """Start a dry run on a copy of the journal's real entries."""
         journal = self.journal
         store = journal.store
-        last = store.last_real if isinstance(store, DryStore) else journal.seen
+        last_real = store.last_real if isinstance(store, DryStore) else journal.seen
         copy = TaskJournalResponse(
-            entries=[entry for entry in journal.entries if entry.number <= last],
+            entries=[entry for entry in journal.entries if entry.number <= last_real],
             serial=journal.serial,
             now_ms=journal.now_ms,
             offset_ms=journal.offset_ms,
@@ -344,17 +382,18 @@ class LenientRun(Run):
         return run
 
     async def _probe(self) -> Probe:
+        """Find out which records the code still claims once its added operations have ended."""
         run = await self._dry_run()
         run._is_probe = True
         if not run.journal.cancelling:
-            run.journal.cancel_requests.clear()
-        run._insertions.probe = Probe()
+            run.journal.cancel_requests.clear()  # a pending cancellation would end the probe early
+        run._insertions.probe = Probe()  # the probe itself assumes that every record will be claimed
         finding = await run.play()
         reach = inf if finding.is_complete else run.replay.passed
         return Probe(frozenset(run.replay.unclaimed), reach, self.journal.seen)
 
     async def _look_ahead(self) -> Failure | None:
-        """Tell whether a replay that has come to a step without a record would still claim the remaining records."""
+        """Try the added steps in a dry run. Return the failure if they replace records, or else None."""
         added = self.replay.added
         at_worst = self.replay.verdict(is_complete=True)
         finding = await find_out(self._dry_run)
@@ -389,12 +428,14 @@ class LenientRun(Run):
         return Finding(verdict, is_complete, replay.added, unused)
 
     def _verdict_on_error(self, error: BaseException | None) -> Failure | None:
+        """Return a failure if the function has raised while records still lie ahead."""
         if not isinstance(error, Exception) or self.replay.is_exhausted:
             return None
         problem = f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}"
         return Failure(problem, is_final=True)
 
     async def _advance_dry(self) -> None:
+        """Like `advance`, but skip time, and stop after the last record. Raises `RunStopped` if undecided."""
         actions = self._actions
         rounds: Counter[int] = Counter()  # by the number of unclaimed records
         while True:
@@ -420,6 +461,7 @@ class LenientRun(Run):
 
 
 def _is_added(operation: LenientOperation) -> bool:
+    """Whether new code has added this waiting operation."""
     if operation.is_inserted:
         return True
     return not operation.record and operation.kind != "result"  # waiting for a child's result leaves no record

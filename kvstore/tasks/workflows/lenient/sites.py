@@ -18,11 +18,12 @@ class Site(NamedTuple):
 
     @property
     def line(self) -> str:
+        """FILE:NUMBER of the innermost call, preferably outside of installed packages."""
         return shown_line([(call.code.co_filename, call.number) for call in self.calls])
 
     @property
     def code_digest(self) -> int:
-        """A digest of the loaded code of `line`. It is never 0."""
+        """A digest of the loaded code of `line`. It is never 0, which marks an operation that has no line."""
         shown = self.line
         for call in self.calls:
             if shown == f"{call.code.co_filename}:{call.number}":
@@ -53,7 +54,7 @@ class Site(NamedTuple):
 
 
 def site_of(frames: list[FrameType], outer: Site) -> Site:
-    """`frames` begin with the innermost. `outer` is where their branch was started."""
+    """Return the site of a stack, given from its innermost frame. `outer` is where its asyncio task was started."""
     path = outer.path
     calls = []
     for frame in user_frames(frames):

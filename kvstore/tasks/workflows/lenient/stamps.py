@@ -1,6 +1,10 @@
 """Tells a call that new code has added to the past from one that a crash has interrupted. Neither has a record.
 
 So each entry is stamped with how far the run had come, and with the calls that were in progress.
+
+Progress is measured in the numbers of journal entries. `replay.passed` is the newest delivered entry, and an
+operation's `called_after` is what that was at its call. Evidence from before `journal.rewound`, where a failed run was
+resumed, does not count.
 """
 
 from math import inf
@@ -21,7 +25,7 @@ class Stamps:
         self._journal = journal
         self._replay = replay
         self._deliveries = deliveries
-        self._last_unstamped = 0  # version 0.3 and strict code write such entries
+        self._last_unstamped = 0  # the newest entry without a stamp, as version 0.3 and strict code write them
         self._is_suspension_exact = False  # the newest record has a stamp without a place
 
     def read(self) -> None:
@@ -39,9 +43,12 @@ class Stamps:
                     self._replay.stamp = stamp
 
     def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
-        """is_late: the operation ends although it was cancelled, and must not look like the winner of its race."""
+        """Return the stamp for an entry of the operation. A full stamp takes waits out of `newly_signalled`.
+
+        is_late: the operation ends although it was cancelled, and must not look like the winner of its race.
+        """
         replay = self._replay
-        if replay.is_placed(operation):
+        if replay.is_placed(operation):  # it is inserted into the past, and so shows no progress
             return Stamp(place=operation.place, line=operation.line)
         if is_late or len(replay.unrecorded) > UNRECORDED_MAX:
             return Stamp(line=operation.line)
@@ -53,12 +60,12 @@ class Stamps:
 
     def is_new(self, operation: LenientOperation) -> bool:
         """Whether earlier attempts have certainly passed the current point without this unrecorded operation."""
-        point = self._replay.passed
-        if point < self._last_unstamped or operation.called_after != point:
+        passed = self._replay.passed
+        if passed < self._last_unstamped or operation.called_after != passed:
             return False
         if self._replay.was_in_progress(operation):
             return False
-        return point < self._replay.stamp.settled_until or self._was_suspended_without(operation)
+        return passed < self._replay.stamp.settled_until or self._was_suspended_without(operation)
 
     def _was_suspended_without(self, operation: LenientOperation) -> bool:
         """Whether the run's last suspension would have waited for the operation, had it been called."""
@@ -76,7 +83,11 @@ class Stamps:
         return False
 
     def seen_at_hand_over(self) -> int:
-        """Return a `Suspension.seen` from which `is_new` does not conclude that the waiting steps are new."""
-        point = next((call.called_after for call in self._replay.unrecorded), self._replay.passed)
+        """Return the `Suspension.seen` for a stopping worker, which leaves steps that it has not started.
+
+        It lies no later than their calls, so that `is_new` on the next worker does not take them for added steps.
+        """
+        first_call_at = next((call.called_after for call in self._replay.unrecorded), self._replay.passed)
         has_records = any(operation_of(want).is_matched for want in self._deliveries.wants)
-        return max(point - 1, 0) if has_records else point
+        # With a recorded operation waiting, a suspension at that very entry would look like an ordinary wait.
+        return max(first_call_at - 1, 0) if has_records else first_call_at

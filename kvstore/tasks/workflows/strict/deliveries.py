@@ -1,4 +1,7 @@
-"""Computes a strict run's fingerprint (see replay.py) as its operations wait and receive entries."""
+"""Computes a strict run's fingerprint (see replay.py) as its operations wait and receive entries.
+
+The fingerprint is a hash of the run's state. A replay must reach the same fingerprints as the earlier attempts.
+"""
 
 from typing import Final, final
 
@@ -16,12 +19,12 @@ class StrictDeliveries(Deliveries):
     """Keeps the run's fingerprint."""
 
     _received = 0  # a hash of which operation has received which entry, in order
-    _waiting = 0  # the sum of the waiting calls, so that the order in which branches start does not count
+    _waiting = 0  # the sum of the waiting calls' hashes, so that the order in which branches start does not count
     last_event = 0  # the newest delivered entry that has ended an operation
 
     @property
     def fingerprint(self) -> int:
-        return 1 + (self._received * _FACTOR + self._waiting) % _MODULUS
+        return 1 + (self._received * _FACTOR + self._waiting) % _MODULUS  # 0 is reserved for "no fingerprint"
 
     def _count(self, want: Want, sign: int) -> None:
         super()._count(want, sign)
@@ -35,6 +38,7 @@ class StrictDeliveries(Deliveries):
 
     def missed_interruption(self, number: float) -> JournalEntry | None:
         """Return the next entry, if it records the interruption of a step that the replay has not interrupted."""
+        # Only the entries of earlier attempts count, and only those since the run was last resumed.
         if not self._journal.rewound < number <= self._journal.loaded:
             return None
         if not self._offers or self._offers[0].rank != number:

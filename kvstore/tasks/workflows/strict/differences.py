@@ -1,4 +1,8 @@
-"""Finds out whether a strict replay differs from the earlier attempts, and describes how."""
+"""Finds out whether a strict replay differs from the earlier attempts, and describes how.
+
+A *record* is the journal entry that an earlier attempt wrote for a call. A *stamp* in an entry holds a *fingerprint*,
+which is a hash of the run's state at that time. A replay that differs from either *goes astray*.
+"""
 
 from dataclasses import dataclass
 from math import inf
@@ -20,7 +24,10 @@ class Differences:
     branches: Branches
 
     def before(self, number: float) -> Failure | None:
-        """Return how the replay differs before the delivery of this entry, or None. Infinity is the journal's end."""
+        """Return how the replay differs before the delivery of this entry, or None. Infinity is the journal's end.
+
+        The stamps that agree with the replay are consumed.
+        """
         record = self.replay.missed_record(number)
         if record is not None:
             if record.kind == Kind.PATCH:
@@ -62,7 +69,7 @@ class Differences:
         """Return a failure that contrasts what the function does now with `past`."""
         unrecorded = self._unrecorded_calls()
         if not unrecorded:
-            return went_astray("", f"{self._activity()}, but {past}")
+            return went_astray(line="", difference=f"{self._activity()}, but {past}")
 
         operation = unrecorded[0]
         if record is not None:
@@ -83,7 +90,12 @@ class Differences:
 
 def _most_similar(calls: list[Operation], record: JournalEntry) -> Operation:
     """Prefer a call with the record's name, and then one in the record's branch."""
-    return min(calls, key=lambda call: (call.name != record.name, call.branch.id != record.branch))
+    same_name = [call for call in calls if call.name == record.name]
+    candidates = same_name or calls
+    for call in candidates:
+        if call.branch.id == record.branch:
+            return call
+    return candidates[0]
 
 
 def _mismatch(operation: Operation, record: JournalEntry) -> str:

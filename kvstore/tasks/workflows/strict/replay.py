@@ -3,6 +3,9 @@
 Whenever all branches are blocked, the state of a run follows from the journal so far. Its *fingerprint* is a hash of
 which operation has received which entry, and of the operations that are waiting. Each new entry is *stamped* with the
 latest fingerprint. So a replay also notices changes that leave no record unclaimed, such as an added parallel step.
+
+A failed run can be *resumed*, at the entry `journal.rewound`. It then forgets its failure and does not compensate
+again, so the stamps and records from that part of the journal no longer bind it.
 """
 
 from heapq import heappop, heappush
@@ -19,11 +22,12 @@ _STAMPED: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}  # a patch is writt
 class Stamp(NamedTuple):
     seen: int = 0  # the newest entry when the fingerprint was taken
     fingerprint: int = 0  # 0: there is none
-    called_after: int = 0  # this and the next are those of the entry's `Operation`
-    is_handling: int = 0
+    called_after: int = 0  # the newest delivered entry when the entry's operation was called
+    is_handling: int = 0  # 1 if the operation was called while an exception was being handled
 
     @staticmethod
     def of(entry: JournalEntry) -> "Stamp":
+        """Return the entry's stamp, which is all zeros if it has none. Any further numbers are ignored."""
         return Stamp(*stamp_of(entry, STRICT_STAMP)[: len(Stamp._fields)])
 
 
@@ -32,10 +36,11 @@ class StrictReplay(Replay):
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
         self._stamps: list[Stamp] = []  # a heap of those that the replay has not come to
-        self.unverified_until = 0  # the newest record, if it has no fingerprint that counts
+        self.unverified_until = 0  # the newest record, if it has no fingerprint that counts; otherwise 0
         self.is_switching = False  # lenient code has written the newest record
 
     def expect_more(self) -> None:
+        """Take over the newly loaded stamps and records that the replay must come to."""
         journal = self._journal
         compensation = self._compensation()
         intact_until = self._intact_until(compensation)
@@ -67,7 +72,7 @@ class StrictReplay(Replay):
             return False
 
         stamp = Stamp.of(entry)
-        failed_at = journal.abandoned.get(entry.number, 0)
+        failed_at = journal.abandoned.get(entry.number, 0)  # 0 if the entry has not followed a failure
         return not stamp.is_handling and stamp.called_after < failed_at
 
     def _compensation(self) -> set[int]:
@@ -79,7 +84,10 @@ class StrictReplay(Replay):
         records = [entry for entry in journal.unseen_records if entry.number < journal.rewound]
         abandoned = {entry.key for entry in records if entry.number in journal.abandoned}
         numbers = set()
-        working = {_ROOT}  # the branches with a call outside of handlers between an entry and the next failure
+
+        # Walk backwards. A handler's call is compensation if neither its branch nor the root went back to ordinary
+        # work before the next FAILED entry. The root begins as working, so nothing after the last failure counts.
+        working = {_ROOT}
         for entry in reversed(records):
             if entry.kind == Kind.FAILED:
                 working.clear()
@@ -129,7 +137,7 @@ class StrictReplay(Replay):
         return record
 
     def pass_stamps(self, before: float, fingerprint: int) -> Stamp | None:
-        """Pass the stamps from before this entry, and return the first one that has another fingerprint."""
+        """Consume the stamps from before this entry. Stop at the first with another fingerprint, and return it."""
         while self._stamps and self._stamps[0].seen < before:
             if self._stamps[0].fingerprint != fingerprint:
                 return self._stamps[0]

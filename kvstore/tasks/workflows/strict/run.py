@@ -3,6 +3,9 @@
 When the turn of the CANCEL entry comes, the function's task is cancelled, and asyncio does the rest. Before each
 delivery, the replay is compared with the journal (differences.py). Actions start only when nothing is left to deliver,
 so a replay that differs has no effect.
+
+For that comparison, each entry has a *stamp* with a *fingerprint*, a hash of the run's state. Entries that lenient code
+has written have none, and make that part of the past *unverified*. Infinity as an entry's number means no entry.
 """
 
 from contextvars import copy_context
@@ -12,7 +15,7 @@ from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.workflows.branches import is_handling
-from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.deliveries import ALL_EVENTS, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.journal import NOTE, STRICT_STAMP, Kind
 from kvstore.tasks.workflows.replay import Operation
@@ -30,6 +33,7 @@ class StrictRun(Run):
     deliveries: StrictDeliveries
 
     def _set_up(self) -> None:
+        """Create the parts of this mode. The constructor of `Run` calls this."""
         self.replay = StrictReplay(self.journal)
         self.deliveries = StrictDeliveries(self.journal, self.replay)
         self._differences = Differences(self.journal, self.replay, self.deliveries, self.loop.branches)
@@ -73,7 +77,11 @@ class StrictRun(Run):
         return entry
 
     async def patched(self, name: str, *, retired: bool) -> bool:
-        """This never blocks, so that adding or removing the call cannot change the order of the branches."""
+        """Return the recorded answer. Without one, a patch is False in the run's past, and else is recorded as True.
+
+        A retired patch is always True. This never blocks, so that adding or removing the call cannot change the order
+        of the branches.
+        """
         operation = self.operation("patch", name, name)
         if operation.record:
             record = self.journal.undelivered[operation.key].popleft()
@@ -82,7 +90,7 @@ class StrictRun(Run):
             return retired
 
         operation.is_handling = is_handling()
-        answer = b'"retired"' if retired else b"true"  # during a deploy, other workers still ask
+        answer = b'"retired"' if retired else b"true"  # during a deploy, workers with older code need the record
         self.loop.on_host(partial(self._write_patch, self.entry(operation, Kind.PATCH, data=answer)))
         return True
 
@@ -101,8 +109,8 @@ class StrictRun(Run):
         if self.replay.is_in_unverified_past and not self._waits_for_one_record():
             self._is_serial = False
 
-        if number == inf:
-            fingerprint = self.deliveries.fingerprint if self.is_repeatable else 0
+        if number == inf:  # all branches are blocked, so this is the state that the next entries record
+            fingerprint = self.deliveries.fingerprint if self.is_repeatable else 0  # 0: none to compare
             self._stamp = Stamp(self.journal.seen, fingerprint)
             return False
         if number == self._pending_cancel:
@@ -113,7 +121,7 @@ class StrictRun(Run):
 
     def _next_number(self) -> float:
         # A signal must not go to a branch that the function has left behind.
-        closed_from = 0 if self.root.done() else inf
+        closed_from = ALL_EVENTS if self.root.done() else inf
         return min(self.deliveries.oldest(closed_from), self._pending_cancel)
 
     async def _await_stragglers(self) -> float:
@@ -136,7 +144,10 @@ class StrictRun(Run):
         return bool(want.operation.record) or want.operation.key in self.journal.resumed
 
     def _is_past_in_records(self) -> bool:
-        """Whether the records alone fix the past. None shows who took an early signal, a result or a cancellation."""
+        """Whether the records alone prove that the replay has repeated the past.
+
+        They do not show which call has received an early signal, a child's result or a cancellation.
+        """
         events = [entry for entry in self.journal.entries if entry.kind in (Kind.CHILD, Kind.CANCEL)]
         events += self.journal.unread_signals()
         past_until = max(self.replay.unverified_until, self.journal.suspended_at)
@@ -158,6 +169,7 @@ class StrictRun(Run):
         return suspension
 
     def _has_unstamped_progress(self) -> bool:
+        """Whether an operation has ended since the newest fingerprint in the journal was taken."""
         event = self.deliveries.last_event
         if not event or not self._stamp.fingerprint:
             return False
@@ -171,7 +183,7 @@ class StrictRun(Run):
                 return False
         return True
 
-    # A cancellation is asyncio's
+    # Cancellation, which works as in asyncio
 
     @property
     def _pending_cancel(self) -> float:
@@ -201,6 +213,7 @@ class StrictRun(Run):
         return super().is_finished and not self._must_cancel_children
 
     def _start_actions(self) -> None:
+        """Start the ready actions. After a cancellation, first cancel the children, once none is still starting."""
         self._starting_children = [want for want in self._starting_children if want.task in self._actions.steps]
         may_cancel_children = not self._starting_children and not self._is_cancelling_children
         if self._must_cancel_children and may_cancel_children:
@@ -209,6 +222,7 @@ class StrictRun(Run):
         self._actions.start_ready(self._may_start)
 
     def _may_start(self, want: Want) -> bool:
+        """Return whether an action may start. A child that may is added to `_starting_children`."""
         if not super()._may_start(want):
             return False
         # A child that the compensation starts must not be among those that are cancelled.

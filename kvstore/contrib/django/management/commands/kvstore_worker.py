@@ -123,7 +123,7 @@ def _check_ranges(options: dict[str, Any]) -> None:
         raise CommandError(f"--concurrency must be from 1 to {CONCURRENCY_MAX}")
     if not 0 <= options.get("prefetch", 0) <= PREFETCH_MAX:
         raise CommandError(f"--prefetch must be from 0 to {PREFETCH_MAX}")
-    if not options["grace"] >= 0:
+    if not options["grace"] >= 0:  # unlike `< 0`, this also rejects NaN
         raise CommandError("--grace must be 0 or more seconds")
     if options.get("max_tasks_per_child", 0) < 0:
         raise CommandError("--max-tasks-per-child must be 0 or more")
@@ -137,6 +137,7 @@ def _backend(alias: str) -> KvstoreBackend:
 
 
 def _queues(backend: KvstoreBackend, text: str) -> list[str]:
+    """Return the queues of --queues, or by default those of the backend. A backend without QUEUES accepts any."""
     queues = [name.strip() for name in text.split(",") if name.strip()] or sorted(backend.queues)
     if not queues:
         raise CommandError(f"the backend {backend.alias!r} has no QUEUES, so name them with --queues")
