@@ -136,7 +136,7 @@ def _enter(stack: ExitStack | AsyncExitStack, manager: object) -> None:
     if isinstance(manager, AbstractContextManager):
 
         def leave(*error: Any) -> None:
-            manager.__exit__(*error)
+            manager.__exit__(*error)  # the result is dropped, since True would suppress the exception
 
         manager.__enter__()
         stack.push(leave)

@@ -2,6 +2,9 @@
 
 A worker is identified by a lease, which it keeps through any outage. Its tasks are reassigned only if the lease
 expires. When the cluster reports that, the worker stops those tasks and starts again with a new lease.
+
+A `Job` is an attempt that the worker holds. The `Runner` calls its function, and the `Reporter` sends its outcome. The
+`Keeper` is a process that renews the lease while a task blocks the event loop.
 """
 
 import asyncio
@@ -106,7 +109,7 @@ class Worker:
         self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
         self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
         self._until_empty = until_empty
-        self._undone: dict[str, int] = {}  # by queue: the tasks that `until_empty` has last seen
+        self._undone: dict[str, int] = {}  # by queue: the dead-lettered, waiting and delayed tasks at the last poll
         self._must_sync = sync_schedules and bool(app.name)
         self._stopping = asyncio.Event()
         self._jobs: dict[int, Job] = {}  # by fencing token
@@ -227,13 +230,18 @@ class Worker:
         stream = self._app.client.tasks.work(session.lease, self._queues, self._capacity(), reports_starts=True)
         stream.set_prefetch(self._prefetch)
         stream.resumption.on_outage = self._note_outage
-        duties = [self._send_heartbeats(stream), self._read(session, stream), self._drain(stream), _expire(session)]
+        duties = [
+            self._send_heartbeats(stream),
+            self._read(session, stream),
+            self._drain(stream),
+            _raise_when_expired(session),
+        ]
         tasks = [asyncio.create_task(duty) for duty in duties]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            done.pop().result()
+            done.pop().result()  # raises the error of the duty that has ended, if it has one
         finally:
-            self._keeper.lease = 0
+            self._keeper.lease = 0  # there is nothing left to renew
             for job in self._jobs.values():
                 job.stopped = None  # tells `_execute` that this cancellation is not to be reported
             await _cancel([*tasks, *self._tasks])
@@ -258,6 +266,7 @@ class Worker:
         return queues, min(capacity + held_back.total(), CAPACITY_MAX)
 
     async def _send_heartbeats(self, stream: WorkStream) -> None:
+        """Regularly notify the keeper, send heartbeats, update the capacity, and warn if the loop was blocked."""
         registered = self._queues, self._capacity()
         while True:
             self._keeper.pulse(self._runner.loop_deadline)
@@ -267,7 +276,7 @@ class Worker:
                 registered = self._registration()
                 queues, capacity = registered
                 stream.set_capacity(capacity, queues)
-                if not self._capacity():
+                if not self._capacity():  # the worker is not stopping, so ABANDONED_MAX is reached
                     log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)
 
             due = time.monotonic() + HEARTBEAT_SECONDS
@@ -328,6 +337,7 @@ class Worker:
         self.stop()
 
     async def _has_backlog(self) -> bool:
+        """Poll the queues, update `_undone`, and return whether work is left. In an outage, assume that it is."""
         try:
             queues = await self._app.client.tasks.queues(*self._queues)
         except (Unavailable, Overloaded):
@@ -343,6 +353,7 @@ class Worker:
             self._dispatch(session, stream, message)
 
     def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
+        """Start a job for each new assignment in the message, and stop the jobs that it cancels."""
         create_task = asyncio.get_running_loop().create_task
         stopped = GIVEN_BACK if self.is_stopping else None
         linger = ReportLinger()
@@ -374,22 +385,24 @@ class Worker:
                 _stop_cancelled(self._jobs[token])
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
-        stall = None
+        """Run a job, report its outcome, and notify the outcome hooks."""
+        stall_timer = None
         if job.task.run_timeout_ms:
+            # A heartbeat without progress texts, which asks the cluster not to enforce this attempt's timeout.
             job.report_stall = partial(
                 asyncio.get_running_loop().call_soon_threadsafe, stream.beat, {}, [job.assigned.token]
             )
         try:
-            outcome = job.stopped or await self._execute(session, stream, job)
+            outcome = job.stopped or await self._execute(session, stream, job)  # it may be stopped before it starts
             if job.linger is not None:
                 await job.linger.finished()
             if job.deadline < math.inf:
                 job.is_reporting = True
-                stall = asyncio.get_running_loop().call_later(STALL_SECONDS, job.report_stall)
+                stall_timer = asyncio.get_running_loop().call_later(STALL_SECONDS, job.report_stall)
             await self._reporter.report(session, job, outcome)
         finally:
-            if stall is not None:
-                stall.cancel()
+            if stall_timer is not None:
+                stall_timer.cancel()
             del self._jobs[job.assigned.token]
             if self._outcome_hooks or job.span is not None:
                 notify(self._outcome_hooks, job)
@@ -413,7 +426,7 @@ class Worker:
             return put_back(job, f"the worker could not run the attempt: {error!r}")
         finally:
             job.runs_in = None
-            task.uncancel()
+            task.uncancel()  # `Job.stop` may have cancelled this task, which must still send the report
 
 
 def _check_count(option: str, count: object, *, minimum: int) -> None:
@@ -440,7 +453,7 @@ def _stop_cancelled(job: Job) -> None:
         job.stop(NOT_STARTED)
 
 
-async def _expire(session: Session) -> None:
+async def _raise_when_expired(session: Session) -> None:
     await session.lost()
     raise SessionExpired("the worker's lease has expired")
 

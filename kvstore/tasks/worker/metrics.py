@@ -11,6 +11,7 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import AttemptOutcome, OutcomeKind
 from kvstore.tasks.worker.http import serve_http
 
+UNKNOWN_NAME: Final = ""  # the label for all tasks that the app does not have
 BUCKETS: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
 LOOP_SECONDS: Final = 2.0  # the time in which the event loop must respond to a probe
 
@@ -62,12 +63,13 @@ class Metrics:
             self._attempts.labels(queue, name, kind)
 
     def observe(self, outcome: AttemptOutcome) -> None:
-        # Submitters choose the names, so unknown ones must not become labels. `in` would import a task of Django.
-        name = "" if self._functions.get(outcome.name) is None else outcome.name
+        # Submitters choose the names, so unknown ones must not become labels.
+        # This uses `get`, because with the Django backend `in` tries to import the task.
+        name = UNKNOWN_NAME if self._functions.get(outcome.name) is None else outcome.name
         if (outcome.queue, name) not in self._started:
             self._start_counters(outcome.queue, name)
         self._attempts.labels(outcome.queue, name, outcome.kind).inc()
-        if outcome.seconds:
+        if outcome.seconds:  # 0 if the function has not started
             self._seconds.labels(outcome.queue, name).observe(outcome.seconds)
 
     def _respond(self, path: str, loop: asyncio.AbstractEventLoop) -> tuple[int, bytes]:
@@ -87,7 +89,7 @@ class Metrics:
     def serving(self) -> AbstractContextManager[None]:
         """Serve during the block. Raises `InvalidOption` if the address cannot be used."""
         for queue in self._queues:
-            self._start_counters(queue, "")
+            self._start_counters(queue, UNKNOWN_NAME)
         for name, function in self._functions.items():
             if function.queue in self._queues:
                 self._start_counters(function.queue, name)

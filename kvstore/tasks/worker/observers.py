@@ -69,7 +69,7 @@ def _end_span(job: Job, outcome: AttemptOutcome) -> None:
 
 def _outcome(job: Job) -> AttemptOutcome:
     failure = job.failure
-    if failure is LEASE_LOST and not job.started_at:
+    if failure is LEASE_LOST and not job.started_at:  # a task that was only prefetched has not failed
         failure = NOT_STARTED
 
     kind: OutcomeKind = "completed"
@@ -104,7 +104,7 @@ def _kind(job: Job, failure: Failure) -> OutcomeKind:
         return failure.kind
     if job.started_at + job.seconds > job.deadline:  # the function blocked the event loop, and was interrupted
         return "timed_out"
-    if failure.error == STOPPED.error:
+    if failure.error == STOPPED.error:  # the cluster has taken the attempt away, although nobody cancelled it
         return "lost"
     is_retried_on_request = failure.is_requested and job.state != "failed"
     return "retry" if is_retried_on_request else "raised"
