@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from packaging.specifiers import SpecifierSet
 
+from tests.docs.pages import HARNESS_PAGES
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -51,7 +53,7 @@ def test_an_unknown_name_fails_and_lists_the_names(family: str) -> None:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_manual_cites_only_names_that_exist(family: str) -> None:
-    text = "\n".join(page.read_text() for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
+    text = "\n".join(page.read_text() for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *HARNESS_PAGES))
     assert set(re.findall(rf"make {family} WHAT=([a-z0-9-]+)", text)) <= {*names(family), "list", "name"}
 
 

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+HARNESS_PAGES = [ROOT / "tests" / "README.md", *ROOT.glob("tests/*/*.md")]
 BEYOND = re.compile(
     r"""  ^(make|docker|sudo|etcd|pip|\.venv/bin/\S+)\s      # builds, servers, tests and measurements
         | \bkvstore\ (serve|local)\b

@@ -1,10 +1,10 @@
 """The source files that the manual and the design notes cite exist."""
 
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "kvstore").rglob("DESIGN.md")]
+from tests.docs.pages import HARNESS_PAGES, ROOT
+
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "kvstore").rglob("DESIGN.md"), *HARNESS_PAGES]
 CITED = re.compile(r"(?<![\w/*-])(?:\.\./)*((?:[a-z0-9_]+/)+[a-z0-9_]+\.py)\b")
 
 

@@ -23,7 +23,7 @@ import yaml
 from kvstore.pb import rpc_pb2
 from kvstore.settings.config import resolve
 from kvstore.settings.file import read_file
-from tests.docs.pages import ROOT, blocks, commands, headings, plain
+from tests.docs.pages import HARNESS_PAGES, ROOT, blocks, commands, headings, plain
 from tests.kvstore.backup.programs import ETCDUTL
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.programs import shared_kvctl
@@ -31,6 +31,7 @@ from tests.support.quiet.plugin import Quiet
 from tools.pages import filled
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+OTHER_PAGES = [*ROOT.glob("*.md"), ROOT / "deploy" / "README.md", *HARNESS_PAGES]
 SHARING_A_MEMBER = [page for page in PAGES if page.parent.name != "operations"]
 ON_PYPI = [ROOT / "kvstore" / "README.md", ROOT / "deploy" / "client" / "README.md"]
 PROGRAMS = [*SHARING_A_MEMBER, *ON_PYPI]
@@ -121,7 +122,7 @@ def test_shell_examples_run_and_print_the_documented_output(
 
 @pytest.mark.slow
 def test_documented_make_targets_and_variables_exist() -> None:
-    pages = (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md")
+    pages = (*PAGES, *OTHER_PAGES)
     found = {
         one for page in pages for one in re.findall(r"(?:^|`)make( [a-z][^`#\n]*)", page.read_text(), re.MULTILINE)
     }
@@ -165,7 +166,7 @@ def test_yaml_examples_are_valid(page: Path, tmp_path: Path) -> None:
 
 
 def test_relative_links_and_anchors_resolve() -> None:
-    for page in (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md", *ROOT.glob("kvstore/**/DESIGN.md")):
+    for page in (*PAGES, *OTHER_PAGES, *ROOT.glob("kvstore/**/DESIGN.md")):
         for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
             target = page.parent / path if path else page
             assert target.exists(), f"{page.name}: {path}"

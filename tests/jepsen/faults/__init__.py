@@ -1,6 +1,6 @@
 """The faults (nemeses), one module per family. Each is injected, verified to take effect, and healed.
 
-The probe checks a fault's `needs` against this machine. docs/internals/fault-injection.md lists the faults.
+The probe checks a fault's `needs` against this machine. tests/jepsen/README.md lists the faults.
 """
 
 from tests.jepsen.faults.autopilot import AUTOPILOT

@@ -1,6 +1,6 @@
 """Sequences of faults, with extra checks, for the scenarios (S-nn) that need real members.
 
-docs/internals/fault-injection.md describes them, and docs/internals/scenarios.md lists all scenarios.
+tests/jepsen/README.md describes them, and tests/sim/SCENARIOS.md lists all scenarios.
 """
 
 from __future__ import annotations
