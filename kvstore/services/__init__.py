@@ -70,7 +70,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     """Add all services to an RPC server that has not started yet."""
     rpc.refusal = partial(_refusal, server)
     rpc.diversion = FitnessDiversion(server)
-    rpc.declares = METHODS.__contains__
+    rpc.declares = METHODS.__contains__  # whether a method has declared who may call it
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)
 
@@ -82,15 +82,15 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     PutManyService(server, rpc).register()
     RangeStreamService(server).register(rpc)
 
-    for_locks = (rpc.local, server.auth, services.waiters)
-    rpc.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, _make(ClusterService, server))
-    rpc.add_servicer(rpc_pb2_grpc.add_MaintenanceServicer_to_server, _make(MaintenanceService, server))
-    rpc.add_servicer(peer_pb2_grpc.add_PeersServicer_to_server, _make(PeersService, server))
-    rpc.add_servicer(history_pb2_grpc.add_HistoryServicer_to_server, _make(HistoryService, server))
-    rpc.add_servicer(rpc_pb2_grpc.add_AuthServicer_to_server, _make(AuthService, server))
-    rpc.add_servicer(add_QuotasServicer_to_server, _make(QuotaService, server))
-    rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, *for_locks))
-    rpc.add_servicer(v3election_pb2_grpc.add_ElectionServicer_to_server, _make(ElectionService, *for_locks))
+    lock_args = (rpc.local, server.auth, services.waiters)
+    rpc.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, _new_servicer(ClusterService, server))
+    rpc.add_servicer(rpc_pb2_grpc.add_MaintenanceServicer_to_server, _new_servicer(MaintenanceService, server))
+    rpc.add_servicer(peer_pb2_grpc.add_PeersServicer_to_server, _new_servicer(PeersService, server))
+    rpc.add_servicer(history_pb2_grpc.add_HistoryServicer_to_server, _new_servicer(HistoryService, server))
+    rpc.add_servicer(rpc_pb2_grpc.add_AuthServicer_to_server, _new_servicer(AuthService, server))
+    rpc.add_servicer(add_QuotasServicer_to_server, _new_servicer(QuotaService, server))
+    rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _new_servicer(LockService, *lock_args))
+    rpc.add_servicer(v3election_pb2_grpc.add_ElectionServicer_to_server, _new_servicer(ElectionService, *lock_args))
 
     health.register(rpc)
     if server.config.enable_grpc_reflection:
@@ -112,6 +112,7 @@ NOT_CAUGHT_UP = KvError(Code.UNAVAILABLE, NOT_APPLIED + "this member is new and 
 
 
 def _refusal(server: KvServer, method: str) -> KvError | None:
+    """Return why this member does not serve a method at present, or None."""
     if method not in LEARNER_METHODS and is_only_learner(server):
         return NOT_SUPPORTED_FOR_LEARNER
     if server.is_new and method not in STATUS_METHODS:
@@ -119,7 +120,7 @@ def _refusal(server: KvServer, method: str) -> KvError | None:
     return None
 
 
-def _make(servicer: Any, *arguments: object) -> Any:
+def _new_servicer(servicer: Any, *arguments: object) -> Any:
     """Create a servicer without type checking.
 
     Type checkers would reject its generated base class as abstract, although a missing method just responds with

@@ -32,7 +32,7 @@ ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, key=b"", rang
 # Maximum total size of all users and roles. Every member keeps them in memory.
 TABLE_BYTES_MAX: Final = 16 << 20
 PERMISSIONS_MAX: Final = 10_000  # maximum permissions per role; each change to a role rewrites all of them
-_GROWING: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, Op.AUTH_ROLE_GRANT_PERMISSION)
+_GROWING_OPS: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, Op.AUTH_ROLE_GRANT_PERMISSION)
 
 
 def _check_room(table: AuthTable, request: Message) -> None:
@@ -68,10 +68,11 @@ class AuthService(AuthServicer):
         tag = idempotency_tag_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())
         if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
             request.hashedPassword = hashed
-        if op in _GROWING:
+        if op in _GROWING_OPS:
             _check_room(self._server.auth.table, request)
 
         result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
+        # The result has a body only for a retry: the password hash of the first attempt.
         if result.body and not await self._server.auth.passwords.fits(password, b64decode(result.body)):
             raise KEY_REUSED.fresh()
 
@@ -81,7 +82,8 @@ class AuthService(AuthServicer):
             await try_linearizable(self._server)
         return self._server.header_message(result.revision)
 
-    async def _read(self) -> pb.ResponseHeader:
+    async def _read_barrier(self) -> pb.ResponseHeader:
+        """Wait until this member has applied all acknowledged changes, and return the header for a response."""
         await self._server.linearizable()
         return self._server.header_message(self._server.store.current_revision)
 
@@ -94,7 +96,7 @@ class AuthService(AuthServicer):
         return pb.AuthDisableResponse(header=await self._change(Op.AUTH_DISABLE, request, context))
 
     async def AuthStatus(self, request: pb.AuthStatusRequest, context: Any) -> pb.AuthStatusResponse:
-        header = await self._read()
+        header = await self._read_barrier()
         table = self._server.auth.table
         return pb.AuthStatusResponse(header=header, enabled=table.enabled, authRevision=table.revision)
 
@@ -117,10 +119,10 @@ class AuthService(AuthServicer):
         return pb.AuthUserAddResponse(header=await self._change(Op.AUTH_USER_ADD, request, context, password, hashed))
 
     async def UserGet(self, request: pb.AuthUserGetRequest, context: Any) -> pb.AuthUserGetResponse:
-        header = await self._read()
+        header = await self._read_barrier()
         table = self._server.auth.table
         who = identify(self._server, context)
-        if not who.user or who.user != request.name:
+        if not who.user or who.user != request.name:  # only root may read other users
             check(table.refuse_root(who))
         user = table.users.get(request.name)
         if user is None:
@@ -128,7 +130,7 @@ class AuthService(AuthServicer):
         return pb.AuthUserGetResponse(header=header, roles=user.roles)
 
     async def UserList(self, request: pb.AuthUserListRequest, context: Any) -> pb.AuthUserListResponse:
-        header = await self._read()
+        header = await self._read_barrier()
         table = self._server.auth.table
         check(table.refuse_root(identify(self._server, context)))
         return pb.AuthUserListResponse(header=header, users=sorted(table.users, key=str.encode))
@@ -154,20 +156,20 @@ class AuthService(AuthServicer):
         Returns the caller at the auth revision of this check, so that apply notices a later change.
         """
         auth = self._server.auth
-        current = unquote(ContextCaller(context).text(CURRENT_PASSWORD))
-        if current:
+        current_password = unquote(ContextCaller(context).text(CURRENT_PASSWORD))
+        if current_password:
             await self._server.linearizable()
         table = auth.table
         who = identify(self._server, context)
-        refused = table.refuse_root(who)
-        is_root = refused is None
-        if not current or not table.enabled:
-            check(refused)
+        error_unless_root = table.refuse_root(who)
+        is_root = error_unless_root is None
+        if not current_password or not table.enabled:
+            check(error_unless_root)
             return who
         if who.user != name:
-            check(refused)
+            check(error_unless_root)
 
-        await auth.check_password(table, name, current)
+        await auth.check_password(table, name, current_password)
         if not is_root:
             if not new_password:
                 raise errors.KvError(errors.Code.INVALID_ARGUMENT, "kvstore: the new password is empty")
@@ -188,11 +190,11 @@ class AuthService(AuthServicer):
         return pb.AuthRoleAddResponse(header=await self._change(Op.AUTH_ROLE_ADD, request, context))
 
     async def RoleGet(self, request: pb.AuthRoleGetRequest, context: Any) -> pb.AuthRoleGetResponse:
-        header = await self._read()
+        header = await self._read_barrier()
         table = self._server.auth.table
         who = identify(self._server, context)
         user = table.users.get(who.user)
-        if user is None or request.role not in user.roles:
+        if user is None or request.role not in user.roles:  # only root may read roles that it does not have
             check(table.refuse_root(who))
         role = table.roles.get(request.role)
         if role is None:
@@ -201,7 +203,7 @@ class AuthService(AuthServicer):
         return pb.AuthRoleGetResponse(header=header, perm=shown)
 
     async def RoleList(self, request: pb.AuthRoleListRequest, context: Any) -> pb.AuthRoleListResponse:
-        header = await self._read()
+        header = await self._read_barrier()
         table = self._server.auth.table
         check(table.refuse_root(identify(self._server, context)))
         return pb.AuthRoleListResponse(header=header, roles=sorted(table.roles, key=str.encode))

@@ -22,7 +22,7 @@ class ClusterService(ClusterServicer):
         if request.linearizable:
             await self._server.linearizable()
         return pb.MemberListResponse(
-            header=self._server.header_message(0),
+            header=self._server.header_message(revision=0),
             members=[member.message() for member in self._server.peers.listed()],
         )
 
@@ -31,12 +31,14 @@ class ClusterService(ClusterServicer):
         self._server.membership.check_quorum(request.isLearner)
         await check_root(self._server, context)
         result = await self._change(MemberChange.ADD, pb.Member(peerURLs=urls, isLearner=request.isLearner))
-        return pb.MemberAddResponse(header=self._server.header_message(0), member=result.member, members=result.members)
+        return pb.MemberAddResponse(
+            header=self._server.header_message(revision=0), member=result.member, members=result.members
+        )
 
     async def MemberRemove(self, request: pb.MemberRemoveRequest, context: Any) -> pb.MemberRemoveResponse:
         await check_root(self._server, context)
         result = await self._change(MemberChange.REMOVE, pb.Member(ID=request.ID))
-        return pb.MemberRemoveResponse(header=self._server.header_message(0), members=result.members)
+        return pb.MemberRemoveResponse(header=self._server.header_message(revision=0), members=result.members)
 
     async def MemberUpdate(self, request: pb.MemberUpdateRequest, context: Any) -> pb.MemberUpdateResponse:
         await check_root(self._server, context)
@@ -48,12 +50,12 @@ class ClusterService(ClusterServicer):
                 raise MEMBER_NOT_FOUND.fresh() from None  # etcd reports an unknown member before a bad URL
             raise
         result = await self._change(MemberChange.UPDATE, pb.Member(ID=request.ID, peerURLs=urls))
-        return pb.MemberUpdateResponse(header=self._server.header_message(0), members=result.members)
+        return pb.MemberUpdateResponse(header=self._server.header_message(revision=0), members=result.members)
 
     async def MemberPromote(self, request: pb.MemberPromoteRequest, context: Any) -> pb.MemberPromoteResponse:
         await check_root(self._server, context)
         result = await self._change(MemberChange.PROMOTE, pb.Member(ID=request.ID))
-        return pb.MemberPromoteResponse(header=self._server.header_message(0), members=result.members)
+        return pb.MemberPromoteResponse(header=self._server.header_message(revision=0), members=result.members)
 
     def _peer_urls(self, urls: Iterable[str]) -> list[str]:
         """Validate peer URLs. Unix sockets are accepted only if the cluster already uses them.

@@ -1,4 +1,4 @@
-"""Sends clients to other members while this one is not fit (raft/fitness/rule.py).
+"""Sends clients to other members while this one is unfit. There are three such conditions (raft/fitness/rule.py).
 
     stalled      The others are known to work. Every call and stream that needs the cluster gets Unavailable.
     leaderless   The others may be no better off, so callers wait, as in etcd. Only those with the metadata `hasleader`
@@ -55,13 +55,14 @@ Close = Callable[[KvError], None]
 class FitnessDiversion:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._is_fit = True  # at the last verdict
+        self._is_fit = True  # at the last fitness check
         self._has_started = False  # this member has been ready and made progress; until then its callers wait for it
         self._streams: dict[object, tuple[str, Caller, Close]] = {}
         server.node.on_fitness.append(self._fitness_checked)
 
     @property
     def is_on(self) -> bool:
+        """Whether any call may have to be refused, because this member is unfit or knows no leader."""
         return not (self._is_fit and self._server.has_leader)
 
     def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
@@ -88,7 +89,7 @@ class FitnessDiversion:
     @contextmanager
     def watching(self, method: str, caller: Caller, close: Close) -> Iterator[None]:
         """Keep track of an open stream, to close it if the member becomes unfit."""
-        key = object()
+        key = object()  # identifies this stream
         if self.ends(method):
             self._streams[key] = (method, caller, close)
         try:
@@ -105,15 +106,16 @@ class FitnessDiversion:
             self._close_streams(has_become_slow)
 
     def _diverts(self, condition: Condition, caller: Caller) -> bool:
+        """Whether this caller is sent elsewhere in this condition, by the rules at the top of the module."""
         if condition is Condition.LEADERLESS and caller.text(LEADER_WANTED):
-            return False  # "no leader" moves this caller too, and does not make it give up asking for a fit member
+            return False  # `refusal` answers "no leader" instead, which also makes this caller try another member
         if caller.text(FAILOVER):
             return condition is not Condition.FIT
         return condition is Condition.STALLED and self._has_started
 
     def _close_streams(self, has_become_slow: bool) -> None:
         for key, (method, caller, close) in list(self._streams.items()):
-            error = self.refusal(method, caller, b"")
+            error = self.refusal(method, caller, request=b"")
             if has_become_slow and caller.text(GO_CLIENT) and not caller.text(STAYS):
                 error = GO_DIVERTED
             if error is not None:
@@ -129,9 +131,10 @@ class FitnessDiversion:
         return method == RANGE and self._is_fresh_enough(caller)
 
     def _is_fresh_enough(self, caller: Caller) -> bool:
+        """Whether the caller accepts a read that is as stale as this member may be."""
         try:
             bound_ms = int(caller.text(MAX_STALENESS))
-        except ValueError:
+        except ValueError:  # the caller has given no valid bound
             return False
         return 1000 * self._server.reads.staleness(self._server.now()) <= bound_ms
 
@@ -139,6 +142,7 @@ class FitnessDiversion:
 def _is_serializable(method: str, request: bytes) -> bool:
     """Return whether the request, of whatever type, asks for a serializable read."""
     try:
+        # The path "/etcdserverpb.KV/Range" becomes the name "etcdserverpb.KV.Range".
         descriptor = POOL.FindMethodByName(method[1:].replace("/", "."))
         message = message_factory.GetMessageClass(descriptor.input_type).FromString(request)
     except (KeyError, DecodeError):

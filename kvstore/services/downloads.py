@@ -28,15 +28,15 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
     A separate task does the closing, because this generator is suspended while the transport waits for the client.
     """
     now = asyncio.get_running_loop().time
-    unread_since = math.inf
-    reason = ""
+    unread_since = math.inf  # when the client was given the part that it has yet to take; inf if there is none
+    abandon_reason = ""  # empty while the download may go on
 
     async def close_when_stalled() -> None:
-        nonlocal reason
-        while not reason:
+        nonlocal abandon_reason
+        while not abandon_reason:
             await asyncio.sleep(CHECK_SECONDS)
-            reason = _reason_to_abandon(server, now() - unread_since)
-        log.warning("abandoned the download of a snapshot or backup", reason=reason)
+            abandon_reason = _reason_to_abandon(server, now() - unread_since)
+        log.warning("abandoned the download of a snapshot or backup", reason=abandon_reason)
         await parts.aclose()
 
     closing = asyncio.create_task(close_when_stalled())
@@ -45,11 +45,11 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
             unread_since = now()
             yield part
             unread_since = math.inf
-            if reason:
-                raise KvError(Code.ABORTED, f"kvstore: the download was abandoned, because {reason}")
+            if abandon_reason:
+                raise KvError(Code.ABORTED, f"kvstore: the download was abandoned, because {abandon_reason}")
     finally:
-        if reason:
-            await asyncio.shield(closing)
+        if abandon_reason:
+            await asyncio.shield(closing)  # that task is already closing `parts`
         else:
             closing.cancel()
             await parts.aclose()

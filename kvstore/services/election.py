@@ -26,7 +26,7 @@ NOT_LEADER: Final = KvError(Code.UNKNOWN, "election: not leader")
 @final
 class ElectionService(ElectionServicer):
     def __init__(self, methods: LocalMethods, auth: Auth, waiters: Waiters) -> None:
-        self._inner = partial(InnerClient, methods, auth=auth)
+        self._inner_client = partial(InnerClient, methods, auth=auth)
         self._auth = auth
         self._waiters = waiters
 
@@ -35,11 +35,13 @@ class ElectionService(ElectionServicer):
 
         As in etcd, the response's header has the revision at which the caller joined the election.
         """
-        queue = Queue(self._waiters, self._inner(context), request.name)
+        queue = Queue(self._waiters, self._inner_client(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
-            contender, joined = await queue.join(request.lease, request.value)
-            existing = joined.responses[0].response_range.kvs
-            if not joined.succeeded and existing[0].value != request.value:
+            contender, join_txn = await queue.join(request.lease, request.value)
+            # If the lease has a key in this election already, the txn has read that key instead of creating it. Its
+            # value is then updated.
+            existing_kvs = join_txn.responses[0].response_range.kvs
+            if not join_txn.succeeded and existing_kvs[0].value != request.value:
                 try:
                     await self._proclaim(contender, request.value)
                 except KvError:
@@ -52,12 +54,12 @@ class ElectionService(ElectionServicer):
             if not own_key.kvs:
                 raise NOT_LEADER.fresh()
         leader = pb.LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
-        return pb.CampaignResponse(header=joined.header, leader=leader)
+        return pb.CampaignResponse(header=join_txn.header, leader=leader)
 
     async def Proclaim(self, request: pb.ProclaimRequest, context: Any) -> pb.ProclaimResponse:
-        contender = _contender(self._inner(context), request)
+        contender = _contender(self._inner_client(context), request)
         if not contender.lease:
-            contender.lease = await new_lease(self._inner(context))
+            contender.lease = await new_lease(self._inner_client(context))
         return await self._proclaim(contender, request.value)
 
     async def _proclaim(self, contender: Contender, value: bytes) -> pb.ProclaimResponse:
@@ -67,14 +69,14 @@ class ElectionService(ElectionServicer):
         return pb.ProclaimResponse(header=put.header)
 
     async def Leader(self, request: pb.LeaderRequest, context: Any) -> pb.LeaderResponse:
-        oldest = await Queue(self._waiters, self._inner(context), request.name).first()
+        oldest = await Queue(self._waiters, self._inner_client(context), request.name).first()
         if not oldest.kvs:
             raise NO_LEADER.fresh()
         return pb.LeaderResponse(header=oldest.header, kv=oldest.kvs[0])
 
     async def Observe(self, request: pb.LeaderRequest, context: Any) -> AsyncIterator[pb.LeaderResponse]:
         """Stream the leader's value whenever the leader changes or proclaims a new value."""
-        queue = Queue(self._waiters, self._inner(context), request.name)
+        queue = Queue(self._waiters, self._inner_client(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             async with aclosing(queue.observe()) as values:
                 async for header, kv in values:
@@ -82,7 +84,7 @@ class ElectionService(ElectionServicer):
 
     async def Resign(self, request: pb.ResignRequest, context: Any) -> pb.ResignResponse:
         """Give up leadership. As in etcd, this also succeeds for a contender that no longer leads."""
-        contender = _contender(self._inner(context), request)
+        contender = _contender(self._inner_client(context), request)
         deleted = await contender.delete()
         return pb.ResignResponse(header=deleted.header)
 

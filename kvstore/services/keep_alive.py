@@ -37,7 +37,7 @@ class KeepAliveHandler:
         self._leases = server.leases
         self._headers = server.headers
         self._background = background
-        self._waiting = 0  # lists of keep-alives that have no response yet
+        self._pending_batches = 0  # batches of keep-alives that have no response yet
         self._half_closed = False
         # Most streams repeat the same request and get the same response, so the last of each is cached.
         self._last_request = (b"", 0)  # the encoded request and its lease id
@@ -45,7 +45,7 @@ class KeepAliveHandler:
 
     def received(self, messages: list[bytes]) -> None:
         try:
-            ids = [self._id_in(message) for message in messages]
+            ids = [self._parse_lease_id(message) for message in messages]
         except DecodeError:
             self._stream.close(MALFORMED_MESSAGE)
             return
@@ -53,13 +53,13 @@ class KeepAliveHandler:
             self._stream.close(TOO_MANY_REQUESTS)
             return
 
-        self._waiting += 1
+        self._pending_batches += 1
         if self._store.auth.enabled:
-            self._check_first(ids)
+            self._authorize_and_renew(ids)
         else:
             self._keep_alive(ids)
 
-    def _id_in(self, message: bytes) -> int:
+    def _parse_lease_id(self, message: bytes) -> int:
         last_message, last_id = self._last_request
         if message == last_message:
             return last_id
@@ -68,7 +68,7 @@ class KeepAliveHandler:
             self._last_request = (message, id_)
         return id_
 
-    def _encoded(self, id_: int, ttl: int) -> bytes:
+    def _encode_response(self, id_: int, ttl: int) -> bytes:
         last_id, last_ttl, response = self._last_response
         if id_ != last_id or ttl != last_ttl:
             response = LeaseKeepAliveResponse(ID=id_, TTL=ttl).SerializeToString()
@@ -76,10 +76,10 @@ class KeepAliveHandler:
         return response
 
     def _keep_alive(self, ids: list[int]) -> None:
-        head = self._headers.encode(self._store.current_revision)
-        self._leases.keep_alive(ids, partial(self._renewed, head, ids))
+        header = self._headers.encode(self._store.current_revision)
+        self._leases.keep_alive(ids, partial(self._renewed, header, ids))
 
-    def _check_first(self, ids: list[int]) -> None:
+    def _authorize_and_renew(self, ids: list[int]) -> None:
         """Check permissions, then renew. A renewal keeps a lease's keys alive, so it needs write access to them."""
         auth = self._server.auth
         try:
@@ -90,12 +90,12 @@ class KeepAliveHandler:
             return
         if auth.table.may_write_everything(who.user):
             self._keep_alive(ids)
-        elif self._waiting > CHECKING_MAX:
+        elif self._pending_batches > CHECKING_MAX:
             self._stream.close(TOO_MANY_REQUESTS)
         else:
-            self._background.start(self._checked(who, ids))
+            self._background.start(self._check_keys_and_renew(who, ids))
 
-    async def _checked(self, who: Identity, ids: list[int]) -> None:
+    async def _check_keys_and_renew(self, who: Identity, ids: list[int]) -> None:
         try:
             with self._server.store.view() as view:
                 await check_leases(view, who, ids, write=True)
@@ -104,13 +104,13 @@ class KeepAliveHandler:
         else:
             self._keep_alive(ids)
 
-    def _renewed(self, head: bytes, ids: list[int], ttls: list[int] | KvError) -> None:
-        self._waiting -= 1
+    def _renewed(self, header: bytes, ids: list[int], ttls: list[int] | KvError) -> None:
+        self._pending_batches -= 1
         if isinstance(ttls, KvError):
             self._stream.close(ttls)
             return
-        self._stream.send([head + self._encoded(id_, ttls[at]) for at, id_ in enumerate(ids)])
-        if self._waiting:
+        self._stream.send([header + self._encode_response(id_, ttls[at]) for at, id_ in enumerate(ids)])
+        if self._pending_batches:
             return
         self._stream.hurry()
         if self._half_closed:
@@ -122,7 +122,7 @@ class KeepAliveHandler:
     def half_closed(self) -> None:
         """As in etcd, close the stream after the last response, since the client sends no more requests."""
         self._half_closed = True
-        if not self._waiting:
+        if not self._pending_batches:
             self._stream.close()
 
     def closed(self) -> None:

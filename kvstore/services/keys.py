@@ -85,6 +85,7 @@ class KeysService:
         self._write(_PUT, [call for call, _ in valid])
 
     def _write(self, arm: bytes, calls: list[Call]) -> None:
+        """Propose the calls, each wrapped in the KeysOp field with the tag `arm`. Read-only txns are served here."""
         for call, txn in self._writes.write(Op.KEYS, calls, arm):
             self._background.start(self._read(call, partial(_read_txn, txn)))
 
@@ -95,13 +96,13 @@ class KeysService:
         if reads:
             self._server.when_linearizable(partial(self._answer_times, reads), len(reads))
 
-    def _answer_times(self, reads: list[tuple[Call, TimeToLiveRequest]], failed: KvError | None) -> None:
+    def _answer_times(self, reads: list[tuple[Call, TimeToLiveRequest]], barrier_error: KvError | None) -> None:
         server = self._server
         store = self._server.store
         for call, request in reads:
             key = request.key
             try:
-                check(failed)
+                check(barrier_error)
                 check(store.auth.refuse_read(server.auth.identify(call), key))
             except KvError as error:
                 call.fail(error)
@@ -142,14 +143,14 @@ async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: M
 
 
 async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
-    """Read the first key of each topic, and skip the others."""
+    """List the topics that the user may read. A message's key begins with TOPIC_KEYS, its topic's name and a slash."""
     budget = view.budget()
     names = list[bytes]()
     check(view.auth.refuse_stale(who))
     start = schema.after(TOPIC_KEYS + request.after + b"/") if request.after else TOPIC_KEYS
 
     for low, end in view.auth.readable(who.user, start, schema.after(TOPIC_KEYS)):
-        while len(names) <= TOPICS_MAX:
+        while len(names) <= TOPICS_MAX:  # one name beyond the page shows that there are more
             bounds = schema.latest_rows(max(start, low), end)
             rows = view.scan(*bounds).keys(1)
             if not rows:
@@ -161,6 +162,7 @@ async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, me
             is_live = view.get_unexpired(key) is not None
             if is_live and name and topic_prefix(key):
                 names.append(name)
+            # Continue at the next key. Once a topic has shown a live key, skip all its other keys.
             start = key + b"\0"
             if is_live and slash:
                 start = schema.after(TOPIC_KEYS + name + slash)

@@ -69,6 +69,7 @@ Read = Query | bytes  # `bytes` is the key of a plain get, the most common read
 Reads = list[tuple[Call, Read]]
 
 _KEY_TAG: Final = 0x0A
+_KEY_START: Final = 2  # a short key follows its tag and one byte for its length
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
 
 
@@ -91,8 +92,8 @@ class KvService:
         self._server = server
         self._writes = writes
         self._long_reads = asyncio.Semaphore(LONG_READS_MAX)
-        self._paced_reads = asyncio.Lock()
-        self._waiting_reads = asyncio.Lock()
+        self._pacing_lock = asyncio.Lock()
+        self._memory_wait_lock = asyncio.Lock()
         self._background = background
 
     def register(self, rpc: RpcServer) -> None:
@@ -105,6 +106,7 @@ class KvService:
     # Writes
 
     def put(self, calls: list[Call]) -> None:
+        # Plain puts need neither parsing nor checks, unless the store is close to its quota.
         if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
             self._writes.propose(Op.PUT, calls)
         else:
@@ -146,6 +148,7 @@ class KvService:
 
         local: Reads = []
         linearizable: Reads = []
+        # `write` proposes the txns that write, and returns those that only read.
         for call, request in self._writes.write(Op.TXN, calls):
             if is_serializable(request):
                 local.append((call, request))
@@ -164,15 +167,15 @@ class KvService:
             raw = call.request
             # Recognise a plain get from its raw bytes. Parsing the request would take longer than reading the key.
             # A short key is encoded as its tag, one byte for its length, and its bytes.
-            begins_with_key = len(raw) > 2 and raw[0] == _KEY_TAG
-            if not begins_with_key or not 0 < raw[1] < 128:
+            begins_with_key = len(raw) > _KEY_START and raw[0] == _KEY_TAG
+            if not begins_with_key or not 0 < raw[1] < 128:  # a greater length takes several bytes
                 others.append(call)
                 continue
-            key_end = 2 + raw[1]
+            key_end = _KEY_START + raw[1]
             if key_end == len(raw):
-                linearizable.append((call, raw[2:]))
+                linearizable.append((call, raw[_KEY_START:]))
             elif raw[key_end:] == _SERIALIZABLE:
-                local.append((call, raw[2:key_end]))
+                local.append((call, raw[_KEY_START:key_end]))
             else:
                 others.append(call)
 
@@ -185,14 +188,14 @@ class KvService:
 
     def _read(self, local: Reads, linearizable: Reads) -> None:
         """Serve reads. `local` has those that need no read barrier."""
-        began = Histogram.now()
-        waiting = self._sort_out(linearizable, local)
+        arrived = Histogram.now()
+        waiting = self._apply_staleness_bounds(linearizable, local)
         if waiting:
-            self._server.when_linearizable(partial(self._read_after, waiting, began), len(waiting))
+            self._server.when_linearizable(partial(self._read_after_barrier, waiting, arrived), len(waiting))
         if local:
-            self._read_now(local, began)
+            self._read_now(local, arrived)
 
-    def _sort_out(self, reads: Reads, local: Reads) -> Reads:
+    def _apply_staleness_bounds(self, reads: Reads, local: Reads) -> Reads:
         """Return the reads that must wait for the read barrier.
 
         The other reads are refused, or are moved to `local` because they accept this member's staleness.
@@ -202,38 +205,42 @@ class KvService:
         only_learner = is_only_learner(server)
         for read in reads:
             call, _ = read
-            bound = call.text(MAX_STALENESS)
+            max_staleness_ms = call.text(MAX_STALENESS)
             refused = None
-            if not bound:
+            if not max_staleness_ms:
                 refused = NOT_SUPPORTED_FOR_LEARNER if only_learner else None
-            elif not (bound.isascii() and bound.isdecimal() and len(bound) <= MAX_STALENESS_DIGITS):
+            elif not (
+                max_staleness_ms.isascii()
+                and max_staleness_ms.isdecimal()
+                and len(max_staleness_ms) <= MAX_STALENESS_DIGITS
+            ):
                 refused = BAD_STALENESS
-            elif server.reads.staleness(server.now()) * 1000 <= int(bound):
+            elif server.reads.staleness(server.now()) * 1000 <= int(max_staleness_ms):
                 local.append(read)
                 continue
             elif not server.leads and server.peers.connected_since(server.leader_id) is None:
-                refused = TOO_STALE
+                refused = TOO_STALE  # the barrier needs the leader, so fail at once
             if refused is None:
                 waiting.append(read)
             else:
                 call.fail(refused)
         return waiting
 
-    def _read_after(self, reads: Reads, began: float, error: KvError | None) -> None:
+    def _read_after_barrier(self, reads: Reads, arrived: float, error: KvError | None) -> None:
         if error is None:
-            self._read_now(reads, began)
+            self._read_now(reads, arrived)
             return
         for call, _ in reads:
             call.fail(error)
         ranges = [request for _, request in reads if not isinstance(request, TxnRequest)]
-        REQUESTS["RANGE", False].observe(Histogram.now() - began, len(ranges))
+        REQUESTS["RANGE", False].observe(Histogram.now() - arrived, len(ranges))
 
-    def _read_now(self, reads: Reads, began: float, may_wait: bool = True) -> None:
-        """Serve reads that arrived at `began` from the current state. With `may_wait`, threads load uncached rows."""
+    def _read_now(self, reads: Reads, arrived: float, may_wait: bool = True) -> None:
+        """Serve reads from the current state, or start tasks for long ones. `may_wait` lets threads load cold rows."""
         store = self._server.store
         header = self._server.header(store.current_revision)
         has_auth = store.auth.enabled
-        since = Histogram.now()
+        started = Histogram.now()
         answered = 0  # the latency of the reads that succeed in this call is recorded in one step
         prefetched: dict[bytes, bytes | None] = {}
         prefetched_until = 0
@@ -243,7 +250,7 @@ class KvService:
         for position, (call, request) in enumerate(reads):
             if position == prefetched_until:
                 if may_wait and store.engine.cold.is_active():
-                    self._read_cold(reads[position:], began)
+                    self._read_cold(reads[position:], arrived)
                     break
                 prefetched_until += READ_AHEAD if position else FIRST_READS
                 keys = [key for _, key in reads[position:prefetched_until] if isinstance(key, bytes)]
@@ -264,24 +271,24 @@ class KvService:
                 response = _small_response(store, header, request)
             except KvError as error:
                 call.fail(error)
-                _measure(request, began, since, succeeded=False)
+                _record_latency(request, arrived, started, succeeded=False)
                 continue
 
             if response is not None and len(response) > SMALL_BYTES:
                 large_bytes += len(response)
                 response = response if store.responses.has_room(len(response)) else None
-            if response is None:
+            if response is None:  # the read is long, or there is no memory for its response yet
                 query = RangeRequest(key=request) if isinstance(request, bytes) else request
-                self._background.start(self._read_long(call, query, began))
+                self._background.start(self._read_long(call, query, arrived))
             else:
                 call.reply(response)
                 answered += 1
 
         if postponed:
-            self._background.start(self._read_paced(postponed, began))
-        _measure_together(answered, len(reads), began, since)
+            self._background.start(self._read_paced(postponed, arrived))
+        _record_batch_latency(answered, len(reads), arrived, started)
 
-    def _read_cold(self, reads: Reads, began: float) -> None:
+    def _read_cold(self, reads: Reads, arrived: float) -> None:
         """Serve the reads whose rows are in memory, and start tasks for the other reads."""
         store = self._server.store
         at_once: Reads = []
@@ -289,16 +296,16 @@ class KvService:
         rows: list[bytes] = []
         for call, request in reads:
             key = _single_key(request)
-            if not key and not isinstance(request, bytes):
-                self._background.start(self._read_long(call, request, began))
+            if not key and not isinstance(request, bytes):  # a range, a past revision or a txn
+                self._background.start(self._read_long(call, request, arrived))
             elif store.engine.cold.is_in_memory(schema.LATEST + key) or not self._may_read(call, request):
                 at_once.append((call, request))
             else:
                 waiting.append((call, request))
                 rows.append(schema.LATEST + key)
         if waiting:
-            self._background.start(self._read_warmed(waiting, rows, began))
-        self._read_now(at_once, began, may_wait=False)
+            self._background.start(self._read_warmed(waiting, rows, arrived))
+        self._read_now(at_once, arrived, may_wait=False)
 
     def _may_read(self, call: Call, request: Read) -> bool:
         """Whether the caller may read the keys.
@@ -312,35 +319,35 @@ class KvService:
             return False
         return True
 
-    async def _read_warmed(self, reads: Reads, rows: list[bytes], began: float) -> None:
+    async def _read_warmed(self, reads: Reads, rows: list[bytes], arrived: float) -> None:
         try:
             await self._server.store.engine.cold.warm(rows)
-            self._read_now(reads, began, may_wait=False)
+            self._read_now(reads, arrived, may_wait=False)
         except Exception:  # in a background task, nothing else would fail the calls
             log.exception("read failed")
             for call, _ in reads:
                 call.fail(UNEXPECTED)
 
-    async def _read_paced(self, reads: Reads, began: float) -> None:
+    async def _read_paced(self, reads: Reads, arrived: float) -> None:
         """Serve one read per turn of the loop, since thousands of large values would block the loop for seconds."""
         for call, request in reads:
-            async with self._paced_reads:
+            async with self._pacing_lock:
                 with fail_on_error(call, "read failed"):
-                    self._read_now([(call, request)], began, may_wait=False)
+                    self._read_now([(call, request)], arrived, may_wait=False)
                 await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
         """Raise KvError if the caller may not read these keys. `table` must come from the state that is being read."""
         check(refuse_read(table, self._server.auth.identify(call), request))
 
-    async def _read_long(self, call: Call, request: Query, began: float) -> None:
-        since = Histogram.now()
+    async def _read_long(self, call: Call, request: Query, arrived: float) -> None:
+        started = Histogram.now()
         succeeded = False
         with fail_on_error(call, "read failed"):
             if not await self._read_view(call, request):
                 await self._read_when_there_is_room(call, request)
             succeeded = True
-        _measure(request, began, since, succeeded)
+        _record_latency(request, arrived, started, succeeded)
 
     async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
         """Retry a read until there is memory for its response. Raises KvError.
@@ -349,7 +356,7 @@ class KvService:
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + MEMORY_WAIT_SECONDS
-        async with self._waiting_reads:
+        async with self._memory_wait_lock:
             while clock() < deadline:
                 if await self._read_view(call, request):
                     return
@@ -362,6 +369,7 @@ class KvService:
             await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
             meter = Meter(self._server.store.responses, None, lambda: call.cancelled)
             try:
+                # Nobody will read the response of a cancelled call.
                 parts = [b""] if call.cancelled else await self._response(call, request, meter)
             except KvError as error:
                 if error != RESPONSE_MEMORY_FULL:
@@ -410,19 +418,19 @@ def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | N
     return range_response(header, result.kvs, result.count, result.more)
 
 
-def _measure(request: Read, began: float, since: float, succeeded: bool) -> None:
-    """Record the latency of a read that arrived at `began` and waited for the barrier until `since`."""
+def _record_latency(request: Read, arrived: float, started: float, succeeded: bool) -> None:
+    """Record the latency of a read. Between the times `arrived` and `started`, it has waited for the barrier."""
     now = Histogram.now()
     if not isinstance(request, TxnRequest):
-        RANGES[succeeded].observe(now - since)
-        REQUESTS["RANGE", succeeded].observe(now - began)
+        RANGES[succeeded].observe(now - started)
+        REQUESTS["RANGE", succeeded].observe(now - arrived)
     else:
-        REQUESTS["READONLY_TXN", succeeded].observe(now - since)  # as in etcd, this excludes the wait for the barrier
+        REQUESTS["READONLY_TXN", succeeded].observe(now - started)  # as in etcd, this excludes the wait for the barrier
 
 
-def _measure_together(answered: int, reads: int, began: float, since: float) -> None:
+def _record_batch_latency(answered: int, reads: int, arrived: float, started: float) -> None:
     """Record the latency of the reads in a list that were served immediately. `answered` is their number."""
     if answered:
         now = Histogram.now()
-        RANGES[True].observe((now - since) / reads, answered)
-        REQUESTS["RANGE", True].observe(now - began, answered)
+        RANGES[True].observe((now - started) / reads, answered)
+        REQUESTS["RANGE", True].observe(now - arrived, answered)

@@ -38,7 +38,7 @@ from kvstore.services.permissions import check, check_leases
 from kvstore.services.writes import REQUEST_ID, Writes
 from kvstore.state.command import Op
 from kvstore.state.space_cost import LEASE_BYTES
-from kvstore.state.tasks.admission.permissions import refuse_worker
+from kvstore.state.tasks.admission.permissions import refuse_controlling_worker
 from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
@@ -76,9 +76,10 @@ class LeaseService:
             # start without a lease.
             self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
             calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
-        self._grant(calls, "")
+        self._grant(calls, request_id="")
 
     def _grant(self, calls: list[Call], request_id: str) -> None:
+        """Propose grants. `request_id` is WORKER_LEASE for those that are exempt from the quota, and otherwise ""."""
         granted: list[tuple[Call, bytes]] = []
         # With authentication, `_propose` applies the limit to each user.
         room = len(calls) if self._server.store.auth.enabled else LEASES_MAX - len(self._leases.lessor)
@@ -102,9 +103,12 @@ class LeaseService:
             self._propose(Op.LEASE_GRANT, granted, request_id)
 
     @property
-    def _limit(self) -> int:
-        """The number of leases from which each user gets only a share. No prefix quota counts leases."""
-        store_bytes = self._server.quota.flag
+    def _sharing_threshold(self) -> int:
+        """The number of leases from which each user is limited to a share.
+
+        Prefix quotas do not count leases. Where there are such quotas, leases therefore get only a part of the store.
+        """
+        store_bytes = self._server.quota.flag  # the configured storage quota
         if not self._server.store.quotas.prefixes or store_bytes <= 0:
             return LEASES_MAX
         return min(LEASES_MAX, store_bytes // STORE_PARTS // LEASE_BYTES)
@@ -125,8 +129,8 @@ class LeaseService:
                 tag = idempotency_tag_of(call, bytes([op]), call.request)
                 if auth is not None:
                     who = auth.identify(call)
-                    if op is Op.LEASE_GRANT and len(self._leases.lessor) >= self._limit:
-                        self._shares.reserve(who.user, self._limit)
+                    if op is Op.LEASE_GRANT and len(self._leases.lessor) >= self._sharing_threshold:
+                        self._shares.reserve(who.user, self._sharing_threshold)
                         done = partial(self._shares.granted, who.user, done)
             except KvError as error:
                 call.fail(error)
@@ -140,9 +144,9 @@ class LeaseService:
         for call, request in parsed(calls, LeaseTimeToLiveRequest.FromString):
             self._background.start(self._answer(call, self._time_to_live(call, request.keys)))
 
-    async def _time_to_live(self, call: Call, keys: bool) -> bytes:
+    async def _time_to_live(self, call: Call, with_keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
-        if keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
+        if with_keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
             await self._server.linearizable()
         elif self._server.auth.is_on:
             await self._server.auth.learn_permissions()
@@ -157,14 +161,14 @@ class LeaseService:
 
     def list_(self, calls: list[Call], only_visible: bool = False) -> None:
         for call, _ in parsed(calls, LeaseLeasesRequest.FromString):
-            self._background.start(self._answer(call, self._listed(call, only_visible)))
+            self._background.start(self._answer(call, self._encode_leases(call, only_visible)))
 
     async def _answer(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
         with fail_on_error(call, "lease call failed"):
             body = await work
             call.reply(self._server.header(self._server.store.current_revision) + body)
 
-    async def _listed(self, call: Call, only_visible: bool) -> bytes:
+    async def _encode_leases(self, call: Call, only_visible: bool) -> bytes:
         """Encode the leases that this member knows. As in etcd, this needs no quorum."""
         if self._server.has_leader:  # another member may have acknowledged a grant or a revocation
             await try_linearizable(self._server)
@@ -174,7 +178,7 @@ class LeaseService:
             with self._server.store.view() as view:
                 who = self._server.auth.identify(call)
                 if only_visible:
-                    ids = await self._visible(view, who, ids)
+                    ids = await self._visible_leases(view, who, ids)
                     check(view.auth.refuse_user(who))
                 else:
                     await check_leases(view, who, ids, write=False)
@@ -186,30 +190,30 @@ class LeaseService:
             await asyncio.sleep(0)
         return b"".join(parts)
 
-    async def _visible(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
+    async def _visible_leases(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
         """Return the leases whose keys the user may read, except those of other users' workers."""
         check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
         visible = []
         budget = view.budget()
-        readable = 0
+        readable_count = 0
         for id_ in ids:
-            with suppress(KvError):
+            with suppress(KvError):  # skips a lease that has a key that the user may not read
                 await check_leases(view, who, [id_], write=False)
-                readable += 1
-                if refuse_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
+                readable_count += 1
+                if refuse_controlling_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
                     visible.append(id_)
             await budget.pause_if_spent()
-        if readable == len(ids):
-            return visible  # LeaseLeases would show them too
+        if readable_count == len(ids):
+            return visible  # this user could list all leases through etcd's LeaseLeases anyway
 
-        # A lease without keys may be anybody's, and any user who knows its id can revoke it.
+        # A lease without keys may be anybody's, and any user who knows its id can revoke it. So hide those.
         workers = self._server.tasks.ledger.workers
-        used = []
+        in_use = []
         for id_ in visible:
             if id_ in workers or view.scan(*schema.leased_rows(id_)).first() is not None:
-                used.append(id_)
+                in_use.append(id_)
             await budget.pause_if_spent()
-        return used
+        return in_use
 
     def open(self, stream: Stream) -> KeepAliveHandler:
         return KeepAliveHandler(stream, self._server, self._background)

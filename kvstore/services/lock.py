@@ -20,23 +20,24 @@ SESSION_EXPIRED: Final = KvError(Code.UNKNOWN, "mutex: session is expired")
 @final
 class LockService(LockServicer):
     def __init__(self, methods: LocalMethods, auth: Auth, waiters: Waiters) -> None:
-        self._inner = partial(InnerClient, methods, auth=auth)
+        self._inner_client = partial(InnerClient, methods, auth=auth)
         self._auth = auth
         self._waiters = waiters
 
     async def Lock(self, request: LockRequest, context: Any) -> LockResponse:
         """Wait without a time limit until the caller has the lock. Returns at once if the lease holds it already."""
-        queue = Queue(self._waiters, self._inner(context), request.name)
+        queue = Queue(self._waiters, self._inner_client(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
-            contender, joined = await queue.join(request.lease, b"")
-            oldest = joined.responses[1].response_range.kvs
+            contender, join_txn = await queue.join(request.lease, value=b"")
+            # The txn's second operation has read the oldest key of the queue, whose creator holds the lock.
+            oldest = join_txn.responses[1].response_range.kvs
             if not oldest or oldest[0].create_revision == contender.revision:
-                return LockResponse(header=joined.header, key=contender.key)
+                return LockResponse(header=join_txn.header, key=contender.key)
             own_key = await queue.wait_first(contender)
         if not own_key.kvs:
             raise SESSION_EXPIRED.fresh()
         return LockResponse(header=own_key.header, key=contender.key)
 
     async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
-        deleted = await self._inner(context).delete_range(DeleteRangeRequest(key=request.key))
+        deleted = await self._inner_client(context).delete_range(DeleteRangeRequest(key=request.key))
         return UnlockResponse(header=deleted.header)

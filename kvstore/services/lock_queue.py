@@ -84,16 +84,18 @@ class Contender:
 
     async def put(self, value: bytes) -> TxnResponse:
         """Change the contender's value. `succeeded` is false if its key was deleted or recreated meanwhile."""
-        return await self._if_same(RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.lease)))
+        return await self._if_key_unchanged(
+            RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.lease))
+        )
 
     async def delete(self) -> TxnResponse:
         """Leave the queue. Does nothing if the contender's key was deleted or recreated meanwhile."""
-        return await self._if_same(RequestOp(request_delete_range=DeleteRangeRequest(key=self.key)))
+        return await self._if_key_unchanged(RequestOp(request_delete_range=DeleteRangeRequest(key=self.key)))
 
     async def get(self) -> RangeResponse:
         return await self._inner.range(RangeRequest(key=self.key))
 
-    async def _if_same(self, op: RequestOp) -> TxnResponse:
+    async def _if_key_unchanged(self, op: RequestOp) -> TxnResponse:
         compare = Compare(key=self.key, target=Compare.CREATE, create_revision=self.revision)
         return await self._inner.txn(TxnRequest(compare=[compare], success=[op]))
 
@@ -114,12 +116,12 @@ class Queue:
         """
         if not lease:
             lease = await new_lease(self._inner)
-        contender = Contender(self._inner, b"%b%x" % (self._prefix, lease), 0, lease)
-        first = RequestOp(request_range=self._first())
+        contender = Contender(self._inner, b"%b%x" % (self._prefix, lease), revision=0, lease=lease)
+        get_oldest = RequestOp(request_range=self._oldest_key_request())
         request = TxnRequest(
             compare=[Compare(key=contender.key, target=Compare.CREATE, create_revision=0)],
-            success=[RequestOp(request_put=PutRequest(key=contender.key, value=value, lease=lease)), first],
-            failure=[RequestOp(request_range=RangeRequest(key=contender.key)), first],
+            success=[RequestOp(request_put=PutRequest(key=contender.key, value=value, lease=lease)), get_oldest],
+            failure=[RequestOp(request_range=RangeRequest(key=contender.key)), get_oldest],
         )
 
         joining = asyncio.ensure_future(self._inner.txn(request))
@@ -129,13 +131,14 @@ class Queue:
             self._waiters.tidy(_abandon(contender, joining))
             raise
 
+        # If the key existed, the failure branch has read it, and the contender keeps its earlier position.
         existing = response.responses[0].response_range.kvs
         contender.revision = response.header.revision if response.succeeded else existing[0].create_revision
         return contender, response
 
     async def first(self) -> RangeResponse:
         """Read the oldest key, whose creator holds the lock or leads."""
-        return await self._inner.range(self._first())
+        return await self._inner.range(self._oldest_key_request())
 
     async def wait_first(self, contender: Contender) -> RangeResponse:
         """Wait until the contender's key is the oldest, and read it. The result is empty if the lease has expired.
@@ -143,14 +146,14 @@ class Queue:
         If this call fails or is cancelled, the contender's key is deleted.
         """
         try:
-            await self._wait_first(contender.revision)
+            await self._wait_for_older_keys(contender.revision)
             return await contender.get()
         except BaseException:
             self._waiters.tidy(contender.delete())
             raise
 
-    async def _wait_first(self, revision: int) -> None:
-        predecessor = self._range(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
+    async def _wait_for_older_keys(self, revision: int) -> None:
+        predecessor = self._one_key_request(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
         while True:
             older = await self._inner.range(predecessor)
             if not older.kvs:
@@ -162,7 +165,7 @@ class Queue:
         request = WatchCreateRequest(key=key, start_revision=revision + 1, filters=[WatchCreateRequest.NOPUT])
         async with aclosing(self._inner.watch(request)) as responses:
             async for _ in responses:
-                return
+                return  # puts are filtered out, so any event is the deletion
 
     async def observe(self) -> AsyncGenerator[Value, None]:
         """Yield each value of the current leader's key, then of the next leader's. Compacted values are skipped."""
@@ -193,7 +196,7 @@ class Queue:
 
     async def _next_put(self, revision: int) -> Value | None:
         """Wait for the queue's first put from `revision` on. Returns None if that revision is compacted."""
-        first = self._first()
+        first = self._oldest_key_request()
         request = WatchCreateRequest(
             key=first.key, range_end=first.range_end, start_revision=revision, filters=[WatchCreateRequest.NODELETE]
         )
@@ -205,10 +208,10 @@ class Queue:
                 return header, kv
         return None
 
-    def _first(self) -> RangeRequest:
-        return self._range(sort_order=RangeRequest.ASCEND)
+    def _oldest_key_request(self) -> RangeRequest:
+        return self._one_key_request(sort_order=RangeRequest.ASCEND)
 
-    def _range(self, **options: Any) -> RangeRequest:
+    def _one_key_request(self, **options: Any) -> RangeRequest:
         end = self._prefix[:-1] + b"0"  # the character after "/"
         return RangeRequest(key=self._prefix, range_end=end, limit=1, sort_target=RangeRequest.CREATE, **options)
 

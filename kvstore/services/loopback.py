@@ -62,6 +62,7 @@ class InnerClient:
         self._methods = methods
         self._origin = origin_of(context)  # the only source of identity for inner requests
         # Inner requests use a delegated token, since a call may wait for longer than the client's token is valid.
+        # The token is valid only as long as its login is referenced, which is why the pair is kept in an attribute.
         self._delegated = None if auth is None else auth.delegate(LocalCall(b"", self._origin))
         if self._delegated is not None:
             token, _ = self._delegated

@@ -30,7 +30,7 @@ class MaintenanceService(MaintenanceServicer):
         server = self._server
         raft = server.status()
         size = server.store.size_bytes()
-        leaderless = [] if server.has_leader else [NO_LEADER.message]
+        leader_errors = [] if server.has_leader else [NO_LEADER.message]
         return pb.StatusResponse(
             header=self._header(),
             version=ETCD_VERSION,
@@ -39,7 +39,7 @@ class MaintenanceService(MaintenanceServicer):
             raftIndex=raft.commit,
             raftTerm=raft.term,
             raftAppliedIndex=server.store.applied_index,
-            errors=[*leaderless, *map(text_of, server.alarms.active)],
+            errors=[*leader_errors, *map(text_of, server.alarms.active)],
             dbSizeInUse=size,
             isLearner=server.is_learner,
             storageVersion=server.versions.cluster,
@@ -65,7 +65,7 @@ class MaintenanceService(MaintenanceServicer):
         """Hash the keys. etcd hashes its database file, but kvstore's files differ between members."""
         with await comparable_view(self._server.store) as view:
             with HASHES.time():
-                value, _, _ = await hash_kv(view, 0)
+                value, _, _ = await hash_kv(view, revision=0)  # 0 means the current revision
             header = self._server.header_message(view.current_revision)
         return pb.HashResponse(header=header, hash=value)
 

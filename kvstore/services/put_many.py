@@ -50,6 +50,7 @@ class PutManyService:
         method = self._rpc.local.calls("/etcdserverpb.KV/Put")
         puts: list[Call] = []
         for call, request in parsed(calls, PutManyRequest.FromString, self._check):
+            # Slicing copies a repeated field into a list, which is faster to read.
             keys = request.keys[:]
             values = request.values[:]
             idempotency_keys = request.idempotency_keys[:]
@@ -71,18 +72,18 @@ class _Batch:
     def __init__(self, server: KvServer, call: Call, count: int, counts: MethodCounts) -> None:
         self.call = call
         self._server = server
-        self._counts = counts
+        self._counts = counts  # the metrics of KV.Put
         self._revisions = [0] * count
         self._failures: list[PutFailure] = []
-        self._left = count
+        self._pending_puts = count
 
     def end(self, position: int, revision: int, error: KvError | None) -> None:
         self._revisions[position] = revision
         if error is not None:
             self._failures.append(PutFailure(position=position, code=error.code, error=error.message))
             self._counts.ended(error.code)
-        self._left -= 1
-        if not self._left:
+        self._pending_puts -= 1
+        if not self._pending_puts:
             self._counts.codes[Code.OK] += len(self._revisions) - len(self._failures)
             response = PutManyResponse(revisions=self._revisions, failures=self._failures)
             # Results are delivered before their commit, so the store may not have reached these revisions yet.
@@ -128,13 +129,13 @@ class _Put:
         return self._batch.call.cancelled
 
     def reply(self, response: bytes) -> None:
-        self._end(PutResponse.FromString(response).header.revision, None)
+        self._end(PutResponse.FromString(response).header.revision, error=None)
 
     def reply_in_parts(self, parts: list[bytes]) -> None:
         self.reply(b"".join(parts))
 
     def fail(self, error: KvError) -> None:
-        self._end(0, error)
+        self._end(revision=0, error=error)
 
     def _end(self, revision: int, error: KvError | None) -> None:
         if not self._has_ended:

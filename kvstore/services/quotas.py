@@ -26,7 +26,7 @@ class QuotaService(QuotasServicer):
         check(table.refuse_stale(who))
 
         users = server.user_quotas.usage()
-        if table.refuse_root(who) is not None:
+        if table.refuse_root(who) is not None:  # a user other than root sees only the quota that applies to them
             own = server.user_quotas.quota_of(who.user)
             users = [quota for quota in users if own is not None and quota.user == own.user]
 
@@ -59,5 +59,7 @@ def _may_see(table: AuthTable, who: Identity, prefix: bytes) -> bool:
     That needs read or write access to the whole prefix, because the usage reveals something about all of its keys.
     """
     low, high = prefix_bounds(prefix)
-    keys = (low or b"\0", high or b"\0")
-    return table.refuse_read(who, *keys) is None or table.refuse_write(who, *keys) is None
+    # In etcd's ranges, a zero byte stands for an open bound at either side.
+    key = low or b"\0"
+    range_end = high or b"\0"
+    return table.refuse_read(who, key, range_end) is None or table.refuse_write(who, key, range_end) is None

@@ -35,7 +35,7 @@ class WatchService:
         self._hub = server.hub
         self._wakeup = asyncio.Event()
         self._hub.wake = self._wakeup.set
-        self._handlers: dict[WatchHandler, None] = {}
+        self._handlers: dict[WatchHandler, None] = {}  # an ordered set
         server.auth.on_change.append(self._check_again)
 
     def register(self, rpc: RpcServer) -> None:
@@ -91,11 +91,11 @@ class WatchHandler:
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
         self._held: list[bytes] = []  # the messages that wait for `_authorize_held`
         self._held_bytes = 0
-        self._waiting: asyncio.Task[None] | None = None  # runs while a new watch waits for the current permissions
+        self._authorizing: asyncio.Task[None] | None = None  # runs while a new watch waits for current permissions
 
     def received(self, messages: list[bytes]) -> None:
         needs_permissions = self._server.auth.is_on and any(map(_may_create, messages))
-        if self._waiting is None and not needs_permissions:
+        if self._authorizing is None and not needs_permissions:
             self._handle_all(messages)
             return
 
@@ -103,8 +103,8 @@ class WatchHandler:
         self._held_bytes += sum(map(sys.getsizeof, messages))
         if self._held_bytes > HELD_BYTES_MAX:
             self.stream.close(TOO_MANY_REQUESTS)
-        elif self._waiting is None:
-            self._waiting = asyncio.create_task(self._authorize_held())
+        elif self._authorizing is None:
+            self._authorizing = asyncio.create_task(self._authorize_held())
 
     async def _authorize_held(self) -> None:
         """Handle the held messages in order, each by the permissions that were acknowledged before it arrived."""
@@ -114,7 +114,7 @@ class WatchHandler:
             self._held_bytes = 0
             await self._server.auth.learn_permissions()
             self._handle_all(messages)
-        self._waiting = None
+        self._authorizing = None
 
     def _handle_all(self, messages: list[bytes]) -> None:
         for message in messages:
@@ -138,17 +138,21 @@ class WatchHandler:
             self._watches.progress()
 
     def _refusal(self, request: WatchCreateRequest) -> str:
-        """Return why the caller may not create this watch, as etcd's cancel reason, or "" if the watch is allowed."""
+        """Return why the caller may not create this watch, as etcd's cancel reason, or "" if the watch is allowed.
+
+        This also registers the stream's watches with the quota of their user.
+        """
         server = self._server
         user = ""
         try:
             if server.store.auth.enabled:
                 who = server.auth.identify(self.stream)
+                # An empty key stands for the lowest key, which is a zero byte.
                 check(server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))
                 user = self._login.identity().user
             server.user_quotas.admit_watch(user, self.stream, self._watches.watchers)
         except KvError as error:
-            return _reason(error)
+            return _cancel_reason(error)
         return ""
 
     def check_again(self) -> None:
@@ -168,7 +172,7 @@ class WatchHandler:
         for watcher in list(self._watches.watchers.values()):
             refused = self._server.auth.table.refuse_read(who, watcher.key, watcher.range_end)
             if refused is not None:
-                self._watches.cancel(watcher.watch_id, _reason(refused))
+                self._watches.cancel(watcher.watch_id, _cancel_reason(refused))
 
     def drained(self) -> None:
         self._watches.drained()
@@ -177,8 +181,8 @@ class WatchHandler:
         """Keep sending events, as etcd does, although the client sends no more requests."""
 
     def closed(self) -> None:
-        if self._waiting is not None:
-            self._waiting.cancel()
+        if self._authorizing is not None:
+            self._authorizing.cancel()
         self._server.user_quotas.forget_watches(self._watches.watchers)
         self._watches.close()
         self._on_closed(self)
@@ -189,6 +193,6 @@ def _may_create(message: bytes) -> bool:
     return not message.startswith((b"\x12", b"\x1a"))
 
 
-def _reason(error: KvError) -> str:
+def _cancel_reason(error: KvError) -> str:
     """Format an error as Go's gRPC library does."""
     return f"rpc error: code = {error.code.go_name} desc = {error.message}"

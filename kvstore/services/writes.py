@@ -47,7 +47,7 @@ REQUEST_ID_TOO_LONG: Final = KvError(
 )
 TTL_AND_KEEP: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or keep_ttl")
 
-_MESSAGES: Final[dict[Op, Any]] = {
+_REQUEST_TYPES: Final[dict[Op, Any]] = {
     Op.PUT: PutRequest,
     Op.DELETE_RANGE: DeleteRangeRequest,
     Op.TXN: TxnRequest,
@@ -61,16 +61,19 @@ class Writes:
         self._server = server
         self._headers = server.headers
         self._background = background
-        self._slots = asyncio.Semaphore(MEASURED_MAX)
+        self._measuring_slots = asyncio.Semaphore(MEASURED_MAX)
 
     def write(self, op: Op, calls: list[Call], arm: bytes = b"") -> list[tuple[Call, Any]]:
-        """Handle calls of the KV and Keys services. Returns the valid read-only txns, which need no log entry."""
+        """Handle calls of the KV and Keys services. Returns the valid read-only txns, which need no log entry.
+
+        `arm` is the protobuf tag of the KeysOp field in which to wrap each request. It is empty for the KV service.
+        """
         reads: list[tuple[Call, Any]] = []
         writes: list[tuple[Call, AnyTxn, bool]] = []  # the flag says whether the txn is costly
         for call in calls:
             try:
                 raw = field(arm, call.request) if arm else call.request
-                request = _MESSAGES[op].FromString(raw)
+                request = _REQUEST_TYPES[op].FromString(raw)
                 txn = txn_of(request)
                 assert txn is not None
                 is_txn = request.HasField("request_txn") if op is Op.KEYS else op is Op.TXN
@@ -86,8 +89,8 @@ class Writes:
                 else:
                     writes.append((call, txn, is_costly))
 
-        if self._server.quota.tight:
-            writes = [(call, txn, is_costly) for call, txn, is_costly in writes if self._has_space(call, txn)]
+        if self._server.quota.tight:  # the store is close to its quota
+            writes = [(call, txn, is_costly) for call, txn, is_costly in writes if self._admit_to_quota(call, txn)]
         admitted = []
         for call, txn, is_costly in writes:
             propose_later = partial(self.propose, op, [call], arm)
@@ -96,7 +99,7 @@ class Writes:
         self.propose(op, admitted, arm)
         return reads
 
-    def _has_space(self, call: Call, txn: AnyTxn) -> bool:
+    def _admit_to_quota(self, call: Call, txn: AnyTxn) -> bool:
         """Check the storage quota, and refuse the call if the txn does not fit.
 
         Apply accepts a subscriber's progress even in a full store, so this check is the only limit on such writes.
@@ -105,6 +108,7 @@ class Writes:
         quota = self._server.quota
         is_progress = txn_cost(txn) > 0 and only_progress(store.quotas, store.feature_level, txn)
         if not is_progress:
+            # `admit` fails the calls that do not fit, and returns the others.
             return bool(quota.admit([(call, txn)], key_cost))
         if quota.can_drain:
             return True
@@ -135,10 +139,10 @@ class Writes:
     def propose(self, op: Op, calls: list[Call], arm: bytes = b"") -> None:
         """Propose valid calls, and respond with their results. `arm` is the KeysOp field that wraps each request."""
         proposals = []
-        method = bytes([op]) + arm
+        method = bytes([op]) + arm  # tells equal requests to different methods apart in an idempotency tag
         auth = self._server.auth if self._server.store.auth.enabled else None
         user = NOBODY.user
-        revision = NOBODY.revision
+        auth_revision = NOBODY.revision
         done = self.respond
         for call in calls:
             try:
@@ -147,12 +151,12 @@ class Writes:
                 if auth is not None:
                     who = auth.identify(call)
                     user = who.user
-                    revision = who.revision
+                    auth_revision = who.revision
             except KvError as error:
                 call.fail(error)
                 continue
             raw = field(arm, call.request) if arm else call.request
-            proposals.append(Proposal(op, raw, partial(done, call), user, revision, request_id, tag))
+            proposals.append(Proposal(op, raw, partial(done, call), user, auth_revision, request_id, tag))
         if proposals:
             self._server.propose(proposals)
 
@@ -190,7 +194,7 @@ class Writes:
 
     async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], later: Callable[[], None]) -> None:
         with fail_on_error(call, "could not measure a transaction"):
-            async with self._slots:
+            async with self._measuring_slots:
                 permitted = [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
                 await self._measure(permitted)
             if not call.cancelled:
@@ -207,6 +211,7 @@ class Writes:
         except KvError as error:
             if error == errors.RESPONSE_MEMORY_FULL or error.message.startswith(errors.NOT_APPLIED):
                 raise
+            # Tell the client that nothing was written, unless the error says so already.
             raise errors.not_applied(error.message.removeprefix("kvstore: ")) from None
 
 

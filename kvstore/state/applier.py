@@ -13,6 +13,13 @@ member. The exception is a request with an idempotency key: its result is replic
 `_apply_request` is the general path, which can apply any request. Before it, the applier offers the whole entry and
 then each request to the shortcuts (shortcuts.py). A request with an idempotency key passes through `_apply_once`, which
 looks for its receipt first and stores one afterwards.
+
+Terms that apply uses throughout:
+
+    (member, boot, sequence)   identifies a request: who received it, in which run of its process, and as which number
+    origins                    for each revision of an entry, which request created it; the history shows them
+    responds                   whether the body of the response must be built
+    budget                     a time slice; when it is spent, apply pauses so that the event loop can serve others
 """
 
 from collections.abc import Callable
@@ -59,6 +66,7 @@ GROUP_BYTES: Final = 256 << 10
 
 _WARMED_KEYS_MAX: Final = 4096  # maximum number of keys prefetched at once (about 10 ms of cache lookups)
 _NO_MEMBER: Final = -1  # no member has this id
+# The task commands that select an existing task or schedule by its id or name.
 _COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule")
 
 
@@ -155,6 +163,7 @@ class Applier:
                 members.apply_configuration(group, entry.data, context, joint)
 
             size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
+            # A `mark` command ends the group too, because the tasks are hashed as of exactly that entry.
             if size >= GROUP_BYTES or self.tasks.mark:
                 await self._commit(group, entry, results)
                 group = WriteGroup(self._store, emit_events=self._sinks.watched)
@@ -163,6 +172,7 @@ class Applier:
             await self._commit(group, entries[-1], results)
 
     async def _commit(self, group: WriteGroup, entry: LogEntry, results: list[tuple[int, Result]]) -> None:
+        """Write the group, whose last entry is `entry`, to the store, and notify the sinks."""
         has_changes = group.current_revision > self._store.current_revision
         group.tasks = self.tasks.flush()
         group.write_receipts = self.receipts.rows.write
@@ -202,8 +212,10 @@ class Applier:
         sinks.applied(entry.index, entry.term)
 
     async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
+        """Apply an entry of requests. Returns (sequence number, result) for those that this member has received."""
         origins: list[bytes] = []
         results: list[tuple[int, Result]] | None = None
+        # A run is a series of simple puts from one member. There are none if the entry does not suit the shortcut.
         runs = [] if self._alarms else shortcuts.runs_to_apply(group, entry.data)
         if runs:
             self._begin_entry(group, time_of(entry.data))
@@ -230,8 +242,8 @@ class Applier:
         results: list[tuple[int, Result]] = []
         budget = group.budget()
         own_member, own_boot = self._own
-        source = _NO_MEMBER  # the member of the previous request
-        seen = (0, 0)  # the newest (boot, sequence) of that member
+        previous_member = _NO_MEMBER
+        newest_applied = (0, 0)  # the newest (boot, sequence) of that member
         requests = batch.requests[:]
         for position, request in enumerate(requests):
             if position % READ_AHEAD == 0:
@@ -241,20 +253,21 @@ class Applier:
             boot = request.boot
             sequence = request.sequence
             identity = (boot, sequence)
-            if member != source:
-                if source != _NO_MEMBER:
-                    group.see(source, seen)
-                source = member
-                seen = group.seen(member)
+            # Save the newest applied request of the previous member, and load that of this member.
+            if member != previous_member:
+                if previous_member != _NO_MEMBER:
+                    group.see(previous_member, newest_applied)
+                previous_member = member
+                newest_applied = group.seen(member)
             is_ours = member == own_member and boot == own_boot
-            if identity <= seen:
+            if identity <= newest_applied:
                 # The request was forwarded twice, or a later request from the same member was applied first. Skip the
                 # request, and report its outcome as unknown.
                 if is_ours:
                     results.append((sequence, errors.TIMEOUT))
                 continue
 
-            seen = identity
+            newest_applied = identity
             group.user = request.user
             result: Result | None
             if request.idempotency_tag and group.feature_level >= schema.LEVEL_WRITES:
@@ -267,8 +280,8 @@ class Applier:
                 results.append((sequence, result))
             if budget.spent():
                 await budget.pause()
-        if source != _NO_MEMBER:
-            group.see(source, seen)
+        if previous_member != _NO_MEMBER:
+            group.see(previous_member, newest_applied)
         return results
 
     async def _prefetch(self, group: WriteGroup, requests: list[Request]) -> None:
@@ -280,6 +293,7 @@ class Applier:
     def _try_shortcut(
         self, group: WriteGroup, origins: list[bytes], request: Request, position: int, responds: bool
     ) -> Result | None:
+        """Apply a request by a shortcut. Returns None, with nothing changed, if the request needs the general path."""
         if self._alarms:
             return None
         revision = group.current_revision
@@ -295,13 +309,13 @@ class Applier:
         receipts = self.receipts
         tag = request.idempotency_tag
         user = request.user
-        earlier = receipts.recall(tag, user)
-        if earlier is not None:
+        stored_result = receipts.recall(tag, user)
+        if stored_result is not None:
             if group.auth.table.enabled:
                 denied = await self._refuse_repeat(group, request)
                 if denied is not None:
                     return denied
-            return earlier
+            return stored_result
 
         is_plain_put = request.HasField("put") and not request.put.prev_kv
         reads = [] if is_plain_put else reads_of(txn_in(request))
@@ -317,9 +331,11 @@ class Applier:
         group.is_metered = True
 
         if isinstance(result, AppliedResult) and is_small:
+            # A request that sets a password has an empty response, so its receipt holds the hash instead.
             body = result.body or _password_hash(request)
             receipts.remember(tag, user, result.revision, body, has_values=bool(reads), succeeded=group.txn_succeeded)
         elif isinstance(result, AppliedResult) or result.message.startswith(errors.APPLIED):
+            # The request was applied, but its response is too large to store.
             receipts.remember(tag, user, group.current_revision, None, has_values=True, succeeded=group.txn_succeeded)
         else:
             receipts.remember_refusal(tag, user, result)
@@ -362,6 +378,7 @@ class Applier:
         elif request.HasField("feature_level"):
             self.tasks.ledger.remove_unused()
         elif request.history.HasField("erase") and isinstance(result, AppliedResult):
+            # The stored responses may contain erased values.
             self.receipts.rows.drop_responses()
         return result
 

@@ -19,55 +19,57 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state.tasks.admission.permissions import refuse_worker
+from kvstore.state.tasks.admission.permissions import refuse_controlling_worker
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.txn import AppliedResult
 
+# A rule returns the error that forbids a request, or None if the request is allowed.
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
 
 
-def _root(table: AuthTable, who: Identity, _: Request) -> KvError | None:
+def _require_root(table: AuthTable, who: Identity, _: Request) -> KvError | None:
     return table.refuse_root(who)
 
 
-def _user(table: AuthTable, who: Identity, _: Request) -> KvError | None:
+def _require_user(table: AuthTable, who: Identity, _: Request) -> KvError | None:
     return table.refuse_user(who)
 
 
-def _members(_: AuthTable, __: Identity, ___: Request) -> None:
+def _allow_member_request(_: AuthTable, __: Identity, ___: Request) -> None:
     """Allow a request that a member proposes. If it acts for a client, the member has already checked permissions."""
 
 
-def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+def _history_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     if request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase"):
         return table.refuse_root(who)
     return None  # the leader's own pruning has no user
 
 
-def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+def _time_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     if request.time.HasField("correct_to"):
         return table.refuse_root(who)
     return None  # moving a schedule is the leader's own request, which has no user
 
 
-def _quota(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+def _quota_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
     if request.quota.HasField("count"):
         return None  # counting a prefix's usage is the leader's own request, which has no user
     return table.refuse_root(who)
 
 
-def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    if request.lease_revoke.term:
+def _lease_revoke_rule(table: AuthTable, who: Identity, request: Request) -> KvError | None:
+    is_expiry = request.lease_revoke.term != 0
+    if is_expiry:
         return None  # an expiry is the leader's own request, which has no user
     return table.refuse_user(who)
 
 
-def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
+def _checked_elsewhere(_: AuthTable, __: Identity, ___: Request) -> None:
     """Require nothing here: `refuse` checks the request's txn, and tasks/admission/permissions.py checks its queues."""
 
 
 # Handlers for the requests that change users and roles, keyed by the name of the Request field that they receive.
-_MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
+_MANAGEMENT_HANDLERS: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
     "auth_enable": lambda changes, _: manage.enable(changes),
     "auth_disable": lambda changes, _: manage.disable(changes),
     "access": lambda changes, request: changes.set_workers_need_write(request.workers_need_write),
@@ -82,24 +84,24 @@ _MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
     "auth_role_revoke_permission": manage.role_revoke_permission,
 }
 _RULES: Final[dict[str, Rule]] = {
-    **dict.fromkeys(("put", "delete_range", "txn", "keys", "task"), _txn),
-    "keys_expiry": _members,
-    "compaction": _root,
-    "lease_grant": _user,
-    "lease_revoke": _lease_revoke,
-    "lease_checkpoint": _members,
-    "member_publish": _members,
-    "member_update": _members,
-    "alarm": _members,
-    "downgrade": _members,
-    "cluster_version": _members,
-    "feature_level": _members,
-    **dict.fromkeys(_MANAGE, _root),
-    "ack": _user,  # state/tasks/commands/attempts.py checks the queues
-    "history": _history,
-    "time": _time,
-    "quota": _quota,
-    "authenticate": _members,  # a member has checked the password; the user has no identity yet
+    **dict.fromkeys(("put", "delete_range", "txn", "keys", "task"), _checked_elsewhere),
+    "keys_expiry": _allow_member_request,
+    "compaction": _require_root,
+    "lease_grant": _require_user,
+    "lease_revoke": _lease_revoke_rule,
+    "lease_checkpoint": _allow_member_request,
+    "member_publish": _allow_member_request,
+    "member_update": _allow_member_request,
+    "alarm": _allow_member_request,
+    "downgrade": _allow_member_request,
+    "cluster_version": _allow_member_request,
+    "feature_level": _allow_member_request,
+    **dict.fromkeys(_MANAGEMENT_HANDLERS, _require_root),
+    "ack": _require_user,  # state/tasks/commands/attempts.py checks the queues
+    "history": _history_rule,
+    "time": _time_rule,
+    "quota": _quota_rule,
+    "authenticate": _allow_member_request,  # a member has checked the password; the user has no identity yet
 }
 
 
@@ -133,7 +135,7 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
     for lease in _leases_used(request, txn, has_isolation):
         if has_isolation:
-            refused = refuse_worker(table, who, lease, ledger)
+            refused = refuse_controlling_worker(table, who, lease, ledger)
         if refused is None and not table.may_write_everything(who.user):
             refused = await _refuse_lease(group, table, who, lease)
         if refused is not None:
@@ -142,6 +144,7 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
 
 
 def _leases_used(request: Request, txn: AnyTxn | None, has_isolation: bool) -> list[int]:
+    """Return the leases to which a client attaches keys, that it revokes, or under which it registers a worker."""
     attached = [op.request_put.lease for op in all_ops(txn) if op.request_put.lease]
     leases = list(dict.fromkeys(attached))
     if request.HasField("lease_revoke") and not request.lease_revoke.term:
@@ -173,7 +176,7 @@ async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, leas
         if refused is None:
             end = table.writable_until(who.user, key)
             if end is None:
-                return None
+                return None  # the user may write all further keys
             keys = group.leases.keys(lease, end)
         else:
             kv = group.get_latest(key)
@@ -185,7 +188,7 @@ async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, leas
 
 # -- the requests of the Auth service ----------------------------------------------------------------
 
-AUTH_OPS: Final = frozenset((*_MANAGE, "authenticate"))
+AUTH_OPS: Final = frozenset((*_MANAGEMENT_HANDLERS, "authenticate"))
 
 
 def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
@@ -193,7 +196,7 @@ def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
     if op == "authenticate":
         refused = _authenticate(group, request)
     else:
-        handler = _MANAGE[op]
+        handler = _MANAGEMENT_HANDLERS[op]
         refused = handler(group.auth, getattr(request, op))
     if refused is not None:
         return refused
@@ -201,6 +204,7 @@ def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
 
 
 def _authenticate(group: WriteGroup, request: Request) -> KvError | None:
+    """Confirm a login whose password a member has checked, and register its token, if it has one."""
     table = group.auth.table
     login = request.authenticate
     if not table.enabled:

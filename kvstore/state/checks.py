@@ -104,12 +104,13 @@ def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
     `max_ops` applies only to each path through the nested txns. Without a total limit, just validating a deeply nested
     request could take seconds.
     """
-    left = max(ALL_OPS_MAX, 3 * max_ops)
+    # A txn without nesting may have `max_ops` in each of its three lists: compare, success and failure.
+    ops_left = max(ALL_OPS_MAX, 3 * max_ops)
     unseen = list(txns)
     while unseen:
         txn = unseen.pop()
-        left -= len(txn.compare) + len(txn.success) + len(txn.failure)
-        if left < 0:
+        ops_left -= len(txn.compare) + len(txn.success) + len(txn.failure)
+        if ops_left < 0:
             raise errors.TOO_MANY_OPS.fresh()
         for branch in (txn.success, txn.failure):
             unseen += [op.request_txn for op in branch if op.HasField("request_txn")]
@@ -122,10 +123,10 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
     """
     compares = request.compare
     reads = len(compares)
-    left = None
+    max_nested_ops = None
     if max_ops is not None:
-        left = max_ops - max(reads, len(success), len(failure))
-        if left < 0:
+        max_nested_ops = max_ops - max(len(compares), len(success), len(failure))
+        if max_nested_ops < 0:
             raise errors.TOO_MANY_OPS.fresh()
 
     for compare in compares:
@@ -134,24 +135,24 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
         if compare.range_end:
             reads = _MANY_READS
     for op in success:
-        reads += check_op(op, left)
+        reads += check_op(op, max_nested_ops)
     for op in failure:
-        reads += check_op(op, left)
+        reads += check_op(op, max_nested_ops)
     return reads
 
 
-def check_op(op: AnyOp, left: int | None) -> int:  # noqa: PLR0911
+def check_op(op: AnyOp, max_nested_ops: int | None) -> int:  # noqa: PLR0911
     """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if that is unknown.
 
-    left: how many operations a nested txn may have; None for no limit.
+    max_nested_ops: how many operations a nested txn may have; None for no limit.
     """
     kind = op.WhichOneof("request")
     if kind == "request_put":
         put = op.request_put
         if isinstance(put, KeysPutRequest) and put.ttl_ms:
             check_ttl(put.ttl_ms)
-        keeps_something = put.ignore_value or put.ignore_lease
-        if put.key and not keeps_something:
+        keeps_value_or_lease = put.ignore_value or put.ignore_lease
+        if put.key and not keeps_value_or_lease:
             return 1 if put.prev_kv else 0
         check_put(put)
         return _MANY_READS if put.ignore_value else 1
@@ -169,12 +170,12 @@ def check_op(op: AnyOp, left: int | None) -> int:  # noqa: PLR0911
 
     if kind == "request_txn":
         nested = op.request_txn
-        return _check_txn(nested, list(nested.success), list(nested.failure), left)
+        return _check_txn(nested, list(nested.success), list(nested.failure), max_nested_ops)
 
     if kind is not None and isinstance(op, KeysOp):
         _check_keys_op(op, kind)
         return 1
-    raise errors.KEY_NOT_FOUND.fresh()
+    raise errors.KEY_NOT_FOUND.fresh()  # etcd's error for an empty operation
 
 
 def check_ttl(ttl_ms: int) -> None:
@@ -207,6 +208,7 @@ def _check_keys_op(op: KeysOp, kind: str) -> None:
     elif kind == "request_increment":
         _check_increment(op.request_increment)
     elif kind == "request_expire":
+        # Exactly one of the two must be given.
         if op.request_expire.persist == bool(op.request_expire.ttl_ms):
             raise TTL_AND_PERSIST.fresh()
         if op.request_expire.ttl_ms:
@@ -229,9 +231,9 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
     is compared literally, which makes such a range empty here. So a txn may combine an open-ended delete with puts in
     that range.
     """
-    deleted = [op.request_delete_range for op in ops if op.HasField("request_delete_range")]
-    intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in deleted]
-    deletes: list[bytes] = []
+    delete_requests = [op.request_delete_range for op in ops if op.HasField("request_delete_range")]
+    intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in delete_requests]
+    deletes: list[bytes] = []  # merged intervals as a flat list: low, high, low, high, ...
     for low, high in sorted(intervals):
         add_interval(deletes, low, high)
 
@@ -246,9 +248,9 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
             if key in puts or covers(deletes, key):
                 raise errors.DUPLICATE_KEY.fresh()
         puts |= then_puts | else_puts
-        nested = then_deletes + else_deletes
-        for at in range(0, len(nested), 2):
-            add_interval(deletes, nested[at], nested[at + 1])
+        nested_deletes = then_deletes + else_deletes
+        for at in range(0, len(nested_deletes), 2):
+            add_interval(deletes, nested_deletes[at], nested_deletes[at + 1])
 
     for op in ops:
         key = written_key(op)

@@ -74,6 +74,7 @@ class Op(IntEnum):
     QUOTA = 56
 
 
+# A protobuf tag is the field number, followed by three bits for the wire type. Type 2 is length-delimited.
 _OP_TAGS: Final = {op: varint(op << 3 | 2) for op in Op}
 
 
@@ -115,7 +116,11 @@ def encode_request(
     request_id: str = "",
     tag: bytes = b"",
 ) -> bytes:
-    """Encode a Request. raw: the encoded message of `op`, which is copied as it is."""
+    """Encode a Request.
+
+    `raw` is the encoded message of `op`, which is copied as it is. `boot` increases with each start of the member, and
+    `sequence` with each request. `tag` is the idempotency tag (receipts.py), if the request has one.
+    """
     return encode_tail(encode_head(member, boot), op, raw, sequence, user, auth_revision, request_id, tag)
 
 
@@ -123,6 +128,7 @@ def encode_tail(
     head: bytes, op: Op, raw: bytes, sequence: int, user: str, auth_revision: int, request_id: str, tag: bytes = b""
 ) -> bytes:
     """Encode a Request whose head comes from `encode_head`."""
+    # A fast path for the usual requests. It gives the same bytes as the code below.
     if not (user or auth_revision or request_id):
         if tag:
             size = varint(len(tag))

@@ -10,8 +10,8 @@ from kvstore.mvcc.store import Reader
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare
 
-_CHUNK: Final = 256
-_ZERO: Final = KeyValue()
+_CHUNK_KEYS_MAX: Final = 256
+_MISSING_KEY: Final = KeyValue()
 
 # Looking these up on the message class takes longer than the comparison itself.
 _VALUE: Final = Compare.VALUE
@@ -29,6 +29,8 @@ async def choose_path(reader: Reader, request: AnyTxn, allowance: Allowance | No
     """Return whether the compares hold, for the txn and each nested txn that will run, depth first.
 
     Raises KvError if the allowance is exceeded.
+
+    `allowance` limits the keys and bytes that are read, and `budget` the time between two pauses for the event loop.
     """
     succeeded = True
     for compare in request.compare:
@@ -53,30 +55,31 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
             return holds_for_none(compare)
         if allowance is not None:
             # Count only bytes. The number of single-key compares is already limited by the size of a log entry.
-            allowance.charge(0, len(kv))
+            allowance.charge(keys=0, size=len(kv))
         return compares(compare, KeyValue.FromString(kv))
 
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
     has_keys = False
-    count = 1
-    until = reader.expired_until()
+    chunk_keys = 1
+    expired_until = reader.expired_until()  # 0 if no key has expired
     while not scan.done:
-        for row, kv in scan.rows(count):
+        for row, kv in scan.rows(chunk_keys):
             if allowance is not None:
-                allowance.charge(1, len(kv))  # charge key by key, since chunk sizes may differ between members
-            if until and reader.deadline_of(row[1:], kv) <= until:
+                allowance.charge(keys=1, size=len(kv))  # key by key, since chunk sizes may differ between members
+            # Skip expired keys. A row's name is a one-byte prefix followed by the key.
+            if expired_until and reader.deadline_of(row[1:], kv) <= expired_until:
                 continue
             has_keys = True
             if not compares(compare, KeyValue.FromString(kv)):
                 return False
-        count = min(2 * count, _CHUNK)  # start small, since the first key that fails ends the scan
+        chunk_keys = min(2 * chunk_keys, _CHUNK_KEYS_MAX)  # start small, since the first key that fails ends the scan
         await budget.pause_if_spent()
     return has_keys or holds_for_none(compare)
 
 
 def holds_for_none(compare: Compare) -> bool:
     # A missing key has revisions, version and lease 0. It has no value, so any value comparison fails.
-    return compare.target != _VALUE and compares(compare, _ZERO)
+    return compare.target != _VALUE and compares(compare, _MISSING_KEY)
 
 
 def compares(compare: Compare, kv: KeyValue) -> bool:

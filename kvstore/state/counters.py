@@ -17,19 +17,26 @@ from raft.varint import varint
 _VALUE_TAG: Final = b"\x10"  # of IncrementResponse.value
 _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1
-_UNSIGNED: Final = (1 << 64) - 1
-_NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_UINT64_MASK: Final = (1 << 64) - 1
+_NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")  # matches 0, 42 and -7, but not 007, +1 or -0
 _SHOWN_BYTES: Final = 100  # how much of a key an error shows
+_OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
 
 
-def _refusal(kind: str, key: bytes, problem: str) -> KvError:
-    """Build an error that omits the key's value. Errors are stored for retries, where an erasure cannot reach."""
+def _refusal(error_prefix: str, key: bytes, problem: str) -> KvError:
+    """Build an error that names the key, but not its value.
+
+    Errors are stored to answer retries, and erasing a key's history would not remove a value from them.
+    """
     shown_key = repr(key[:_SHOWN_BYTES]).removeprefix("b")
-    return KvError(Code.FAILED_PRECONDITION, f"{kind}the value of {shown_key} {problem}")
+    return KvError(Code.FAILED_PRECONDITION, f"{error_prefix}the value of {shown_key} {problem}")
 
 
 def _next_number(request: IncrementRequest, kv: bytes | None) -> int:
-    """Return the counter's value after the increment. `kv` is None for a missing key. Raises KvError."""
+    """Return the counter's value after the increment. Raises KvError.
+
+    `kv` is the counter's encoded KeyValue, or None if the key is missing.
+    """
     value = b"0" if kv is None else KeyValue.FromString(kv).value
     number = int(value) if _NUMBER.fullmatch(value) else None
     if number is None or not _INT64_MIN <= number <= _INT64_MAX:
@@ -52,10 +59,10 @@ def new_values(reader: Reader, ops: Iterable[AnyOp]) -> dict[bytes, bytes]:
     any other earlier write to an incremented key.
     """
     values: dict[bytes, bytes] = {}
-    deleted_from: bytes | None = None
+    deleted_from: bytes | None = None  # the txn has so far deleted all keys from this one on
     for op in ops:
         delete = op.request_delete_range
-        if delete.range_end == b"\0":
+        if delete.range_end == _OPEN_END:
             if deleted_from is None or delete.key < deleted_from:
                 deleted_from = delete.key
         elif isinstance(op, KeysOp) and op.request_increment.key:
@@ -84,4 +91,5 @@ def increment(group: WriteGroup, request: IncrementRequest) -> bytes:
     group.put(key, b"%d" % number, lease, prev)
     if deadline != NEVER:
         group.set_ttl(key, deadline, kept=prev is not None)
-    return _VALUE_TAG + varint(number & _UNSIGNED)
+    # Protobuf encodes a negative int64 as its two's complement.
+    return _VALUE_TAG + varint(number & _UINT64_MASK)

@@ -1,4 +1,8 @@
-"""Reads and renews TTLs, and deletes the keys that have expired."""
+"""Reads and renews TTLs, and deletes the keys that have expired.
+
+A key's TTL is stored in a row of its own, with the deadline and the revision of the key that it was set for. If the key
+is overwritten or deleted, the TTL is *cancelled*: its row may remain, but `deadline_in` returns NEVER for it.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -17,7 +21,8 @@ EXPIRED_KEYS_MAX: Final = 1000
 EXPIRED_BYTES_MAX: Final = 4 << 20
 
 _CHUNK: Final = 64
-_EXISTS: Final = b"\x10\x01"  # the field of both responses that says that the key exists
+_EXISTS: Final = b"\x10\x01"  # `exists = true` in an ExpireResponse or a TimeToLiveResponse
+_MISSING: Final = b""  # the body of both responses for a key that does not exist
 _TTL_TAG: Final = b"\x18"  # of the remaining time in a TimeToLiveResponse
 
 
@@ -26,12 +31,13 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     key = request.key
     kv = group.get_unexpired(key)
     if kv is None:
-        return b""
+        return _MISSING
 
     revision = KeyValue.FromString(kv).mod_revision
     ttl_ms = 0 if request.persist else request.ttl_ms
     changes_ttl = ttl_ms != 0 or group.deadline_of(key, kv) != NEVER
     if changes_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+        # No revision shows this change, so a separate record says who made it.
         change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
         group.ttl_records.add_change(key, revision, change, marks_gap=group.feature_level >= schema.LEVEL_TASK_INDEX)
 
@@ -46,7 +52,7 @@ def time_to_live(reader: Reader, key: bytes) -> bytes:
     """Return the body of a TimeToLiveResponse."""
     kv = reader.get_unexpired(key)
     if kv is None:
-        return b""
+        return _MISSING
     deadline = reader.deadline_of(key, kv)
     if deadline == NEVER:
         return _EXISTS
@@ -59,10 +65,11 @@ async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> byte
     budget = reader.budget()
     scan = reader.scan(*ttl_rows(low, high))
     while rows := scan.rows(_CHUNK):
-        for row, ttl in rows:
-            kv = reader.get_latest(row[1:])
-            if kv is not None and deadline_in(ttl, kv) != NEVER:
-                return row[1:]
+        for row, encoded_ttl in rows:
+            key = row[1:]  # without the table's prefix
+            kv = reader.get_latest(key)
+            if kv is not None and deadline_in(encoded_ttl, kv) != NEVER:
+                return key
             await budget.pause_if_spent()
     return b""
 
@@ -71,27 +78,27 @@ def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
     """Delete expired keys, earliest deadline first, and remove the rows of cancelled TTLs."""
     limit = min(request.limit, EXPIRED_KEYS_MAX)
     bytes_left = EXPIRED_BYTES_MAX
-    rows = group.ttls.due(group.entry_time, limit)
-    keys = deadline_keys(rows)
+    due_rows = group.ttls.due(group.entry_time, limit)
+    keys = deadline_keys(due_rows)
     group.read_ahead(keys)
 
-    expired: list[bytes] = []
-    kvs: list[bytes] = []
+    expired_keys: list[bytes] = []
+    expired_kvs: list[bytes] = []
     handled = 0
-    for ttl in group.ttls.get_many(keys):
+    for encoded_ttl in group.ttls.get_many(keys):
         if bytes_left <= 0:
             break
         key = keys[handled]
         kv = group.get_latest(key)
-        if kv is not None and deadline_in(ttl, kv) != NEVER:
-            expired.append(key)
-            kvs.append(kv)
+        if kv is not None and deadline_in(encoded_ttl, kv) != NEVER:
+            expired_keys.append(key)
+            expired_kvs.append(kv)
         handled += 1
-        bytes_left -= len(kv or key)
+        bytes_left -= len(kv or key)  # a missing key costs only its name
 
-    group.delete_many(expired, kvs)
-    group.deletes += len(expired)
-    group.ttls.remove_due(rows[:handled], keys[:handled])
+    group.delete_many(expired_keys, expired_kvs)
+    group.deletes += len(expired_keys)
+    group.ttls.remove_due(due_rows[:handled], keys[:handled])
     _remove_cancelled(group, request.cancelled[: limit - handled], bytes_left)
 
 
@@ -101,7 +108,7 @@ def _remove_cancelled(group: WriteGroup, keys: Sequence[bytes], bytes_left: int)
         if bytes_left <= 0:
             break
         kv = group.get_latest(key)
-        ttl = group.ttls.get(key)
-        if kv is None or deadline_in(ttl, kv) == NEVER:
-            group.ttls.remove(key, ttl)
-        bytes_left -= len(kv or key)
+        encoded_ttl = group.ttls.get(key)
+        if kv is None or deadline_in(encoded_ttl, kv) == NEVER:
+            group.ttls.remove(key, encoded_ttl)
+        bytes_left -= len(kv or key)  # a missing key costs only its name

@@ -4,6 +4,9 @@ An operator sets the policy (`budget` in the command). When the history exceeds 
 revision (`forget`; server/space/history_pruning.py). Applying that only hides the changes. Each member then
 deletes them in the background (mvcc/history/pruning.py). Likewise, applying an erasure only records it, and each
 member then removes the values (mvcc/history/erasing.py).
+
+A *horizon* gives, for each range of keys and for each topic with limits, the first revision that is still kept.
+`a.raised(b)` takes the higher revision of both horizons for every key, and `capped` sets an upper bound.
 """
 
 from kvstore.mvcc import schema
@@ -42,6 +45,7 @@ def _raise_horizon(group: WriteGroup, state: HistoryState, command: HistoryComma
     horizon = Horizon.decode(state.horizon, state.first_revision).raised(proposed)
     state.first_revision = min(horizon.revisions)
     state.ClearField("horizon")
+    # A horizon that is the same for all keys is stored as `first_revision` alone.
     if len(horizon.keys) > 1 or horizon.topics:
         state.horizon.CopyFrom(horizon.encode())
 
@@ -49,13 +53,14 @@ def _raise_horizon(group: WriteGroup, state: HistoryState, command: HistoryComma
         dropped = Horizon.decode(command.prune_dropped)
         pruned = Horizon.decode(state.pruned).raised(dropped).raised(horizon)
         state.ClearField("pruned")
+        # Likewise, `pruned` is stored only if it differs from the horizon.
         if pruned != horizon:
             state.pruned.CopyFrom(pruned.capped(group.compact_revision).encode())
 
 
 def _record_erasure(group: WriteGroup, erasure: Erasure, user: str) -> AppliedResult:
     """Store the record of an erasure. The result's body is that encoded Erasure."""
-    last_number = group.get_cluster_row(schema.ERASURES) or b""
+    last_number = group.get_cluster_row(schema.ERASURES) or b""  # a missing row counts as 0
     number = int.from_bytes(last_number, "big") + 1
     revision = group.current_revision
     if erasure.revision > 0:

@@ -24,7 +24,7 @@ def apply_grant(group: WriteGroup, request: Request) -> AppliedResult | errors.K
     grant = request.lease_grant
     if grant.TTL > LEASE_TTL_MAX:
         return errors.LEASE_TTL_TOO_LARGE
-    lease = grant.ID or _draw(group, request)
+    lease = grant.ID or _unused_lease_id(group, request)
     if group.has_lease(lease):
         return errors.LEASE_EXISTS
     ttl = max(grant.TTL, 1)  # the member that received the request has already enforced its minimum TTL
@@ -32,12 +32,12 @@ def apply_grant(group: WriteGroup, request: Request) -> AppliedResult | errors.K
     return AppliedResult(group.current_revision, LeaseGrantResponse(ID=lease, TTL=ttl).SerializeToString())
 
 
-def _draw(group: WriteGroup, request: Request) -> int:
+def _unused_lease_id(group: WriteGroup, request: Request) -> int:
     """Return an unused positive lease id. It is derived from the request, so every member gets the same id."""
     attempt = 0
     while True:
         identity = _IDENTITY.pack(request.member, request.boot, request.sequence, attempt)
-        lease = int.from_bytes(blake2b(identity, digest_size=8).digest(), "big") >> 1
+        lease = int.from_bytes(blake2b(identity, digest_size=8).digest(), "big") >> 1  # 63 bits, so it is positive
         if lease and not group.has_lease(lease):
             return lease
         attempt += 1
@@ -47,12 +47,16 @@ def leases_to_revoke(group: WriteGroup, request: Request, entry_term: int) -> li
     """Return the leases that the request revokes. Each lease that has keys creates a revision of its own."""
     revoke = request.lease_revoke
     granted = [lease for lease in dict.fromkeys(revoke.ids) if group.has_lease(lease)]
-    if revoke.term:
+    is_expiry = revoke.term != 0  # a client's revocation has no term
+    if is_expiry:
         return granted if revoke.term == entry_term else []
-    return granted or errors.LEASE_NOT_FOUND
+    if not granted:
+        return errors.LEASE_NOT_FOUND
+    return granted
 
 
 def apply_checkpoint(group: WriteGroup, checkpoints: LeaseCheckpoints, entry_term: int) -> AppliedResult:
+    """Store the remaining TTLs of leases, so that a new leader does not restart them in full."""
     if checkpoints.term == entry_term:
         for checkpoint in checkpoints.checkpoints:
             row = group.leases.get(checkpoint.ID)

@@ -17,9 +17,10 @@ from raft.varint import varint, varint_at
 
 # The string, list and message fields that each level added, as paths of field numbers from a Request. Numeric and
 # boolean fields need no stripping, because they cannot be malformed; apply just ignores them.
+# The paths form a tree: {1: {15: None}} means "within field 1, strip field 15".
 _KEYS_OP: Final[dict[int, Any]] = {8: None}  # request_signal
-_KEYS_TXN: Final = {2: _KEYS_OP, 3: _KEYS_OP}
-_KEYS_OP[4] = _KEYS_TXN  # request_txn
+_KEYS_TXN: Final = {2: _KEYS_OP, 3: _KEYS_OP}  # success, failure
+_KEYS_OP[4] = _KEYS_TXN  # request_txn; this makes the tree cyclic, since txns nest
 _COMPLETE: Final = {8: None, 15: _KEYS_TXN}  # checkpoint, keys_txn
 _PATHS: Final[dict[int, dict[int, Any]]] = {
     levels.TRANSACTIONS: {
@@ -49,6 +50,7 @@ _DEPTH_MAX: Final = 128  # protobuf does not parse messages that are nested more
 
 
 def without_newer_fields(batch: bytes, level: int) -> bytes:
+    """Return an encoded RequestBatch without the fields that were added after this feature level."""
     for added_in, paths in _PATHS.items():
         if level >= added_in:
             continue
@@ -59,10 +61,10 @@ def without_newer_fields(batch: bytes, level: int) -> bytes:
     return batch
 
 
-def _strip(raw: bytes, paths: dict[int, Any], depth: int) -> bytes:
+def _strip(raw: bytes, paths: dict[int, Any], depth_left: int) -> bytes:
     """Remove fields from an encoded message. The others keep their order, because the last arm of a oneof counts."""
     try:
-        EncodedFields.FromString(raw)
+        EncodedFields.FromString(raw)  # only checks that the loop below can walk the fields
     except DecodeError:  # a malformed request is left alone, since no member can read it
         return raw
 
@@ -73,10 +75,10 @@ def _strip(raw: bytes, paths: dict[int, Any], depth: int) -> bytes:
         number, wire_type = divmod(tag, 8)
         value_start, end = _value_bounds(raw, after_tag, wire_type)
         is_on_path = wire_type == _LENGTH_DELIMITED and number in paths
-        if not is_on_path or depth == 0:
+        if not is_on_path or depth_left == 0:
             parts.append(raw[start:end])
         elif paths[number] is not None:  # None ends a path: that field is left out
-            stripped = _strip(raw[value_start:end], paths[number], depth - 1)
+            stripped = _strip(raw[value_start:end], paths[number], depth_left - 1)
             parts.append(field(varint(tag), stripped))
         start = end
     return b"".join(parts)

@@ -30,7 +30,10 @@ def txn_in(request: Request) -> AnyTxn | None:
 async def apply_operation(  # noqa: PLR0911
     group: WriteGroup, tasks: Tasks, request: Request, txn_request: AnyTxn | None, term: int, responds: bool
 ) -> Result:
-    """Apply any request by the general path. `txn_request` is what `txn_in` returns for the request."""
+    """Apply any request by the general path. `txn_request` is what `txn_in` returns for the request.
+
+    `term` is the entry's Raft term, and `responds` says whether the body of the response must be built.
+    """
     op = request.WhichOneof("op")
     try:
         if op in ("task", "ack", "time"):
@@ -38,6 +41,7 @@ async def apply_operation(  # noqa: PLR0911
         if txn_request is not None:
             is_txn = op == "txn" or request.keys.HasField("request_txn")
             if not is_txn:
+                # `txn_in` has wrapped a single operation, such as a put, in a txn.
                 return await single(group, txn_request.success[0], responds)
             if has_signals(txn_request):
                 return await run_signals(tasks.lifecycle, group, txn_request, responds)
@@ -48,6 +52,7 @@ async def apply_operation(  # noqa: PLR0911
         if op in _SHORT_OPS:
             return _SHORT_OPS[op](group, request, term)
     except KvError as error:
+        # The error becomes a result, which must not keep the frames of apply alive.
         return error.with_traceback(None)
     raise UnknownRequest(f"unknown request type {op}: upgrade this member")
 

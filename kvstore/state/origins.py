@@ -1,4 +1,8 @@
-"""Encodes EntryRecords by hand, since every write passes here and protobuf's objects would be slower."""
+"""Encodes EntryRecords by hand, since every write passes here and protobuf's objects would be slower.
+
+An EntryRecord has an *origin* for each revision that a log entry has created: the position of the request in the entry,
+the member that received the request, and its user.
+"""
 
 from struct import Struct
 from typing import Final
@@ -45,5 +49,6 @@ def encode_plain_origin(revision: bytes, position: int, author: bytes) -> bytes:
 
 def encode_record(index: int, term: int, time_ns: int, origins: list[bytes]) -> bytes:
     """Encode an EntryRecord, which says when an entry's revisions were created, and by whom."""
+    # The fields `index`, `term` and `time`, each after its tag.
     head = b"\x08%b\x10%b\x19%b" % (varint(index), varint(term), _SFIXED64.pack(time_ns))
     return head + b"".join(origins)

@@ -22,7 +22,7 @@ from kvstore.mvcc.reads.meter import Allowance
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
-from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
+from kvstore.state.draining import OFFSET_BYTES_MAX, acknowledges_message, is_progress
 
 PROGRESS_BYTES_MIN: Final = 256 << 10  # the progress of subscribers may exceed even a tiny quota by this much
 RETRY_MS: Final = 1000  # how soon a worker or a subscriber that waits for room should try again
@@ -46,7 +46,7 @@ class _Growth:
         self.keys = 0
         self.size = 0
 
-    def exceeded(self) -> str:
+    def exceeded_limit(self) -> str:
         """Return the limit that this growth exceeds, such as "100 keys", or "" if there is none."""
         quota = self._quota
         if self.keys > 0 and _exceeds(quota.used_keys + self.keys, quota.max_keys):
@@ -74,14 +74,14 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
             growth = _Growth(quotas, prefix)
             growth.keys = 1
             growth.size = len(key) + OFFSET_BYTES_MAX
-            if limit := growth.exceeded():
+            if limit := growth.exceeded_limit():
                 raise refusal(quotas, _key_limit(prefix, limit))
 
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
     """Return the interval [low, high) of the keys that begin with `prefix`."""
     if not prefix.rstrip(b"\xff"):
-        return prefix, None
+        return prefix, None  # no key sorts after such a prefix, so there is no upper bound
     return prefix, schema.after(prefix)
 
 
@@ -99,7 +99,7 @@ async def check_txn(
     written = {op.request_put.key for op in ops} | counters.keys()
     for prefix in _topic_prefixes(quotas, written):
         quota = quotas.quota(prefix)
-        if is_backlog_full(quota) and not drains(group, prefix, ops, queue):
+        if is_backlog_full(quota) and not acknowledges_message(group, prefix, ops, queue):
             raise refusal(quotas, backlog_limit(quota))
 
     puts, deleted = _net_writes(group, ops, written, counters)
@@ -110,9 +110,10 @@ async def check_txn(
         await budget.pause_if_spent()
 
     for prefix, growth in growths.items():
-        if growth.exceeded():
+        if growth.exceeded_limit():
+            # The txn's deletes may make room. They are read only now, because that is costly.
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
-            if limit := growth.exceeded():
+            if limit := growth.exceeded_limit():
                 raise refusal(quotas, _key_limit(prefix, limit))
 
 
@@ -128,9 +129,13 @@ def _topic_prefixes(quotas: QuotaChanges, keys: set[bytes]) -> list[bytes]:
 def _net_writes(
     group: WriteGroup, ops: list[AnyOp], written: set[bytes], counters: dict[bytes, bytes]
 ) -> tuple[dict[bytes, int], list[bytes]]:
-    """Return the txn's net effect: the value size of each key that it leaves written, and the deleted intervals."""
+    """Return the txn's net effect: the value size of each key that it leaves written, and the deleted intervals.
+
+    The intervals are a flat list (low, high, low, high, ...) of row keys. A row key is schema.LATEST plus the key.
+    """
     puts: dict[bytes, int] = {}
     deleted: list[bytes] = []
+    # Go backwards, so that `deleted` has the deletes that come after each put.
     for op in reversed(ops):
         if op.HasField("request_delete_range"):
             key = op.request_delete_range.key
@@ -139,7 +144,8 @@ def _net_writes(
                 add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
         elif op.HasField("request_put"):
             put = op.request_put
-            if is_progress(group.store.quotas, group.feature_level, put) and not _is_overrun(group, put):
+            # A subscriber's offset, lock and attempt counter are exempt, so that it can always drain its backlog.
+            if is_progress(group.store.quotas, group.feature_level, put) and not _has_lost_exemption(group, put):
                 continue
             if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
                 puts[put.key] = len(put.value)
@@ -157,8 +163,8 @@ def _may_free_key(group: WriteGroup, key: bytes, written: set[bytes]) -> bool:
     return group.get_unexpired(key) is not None
 
 
-def _is_overrun(group: WriteGroup, put: AnyPut) -> bool:
-    """Whether a subscriber's lock or attempt counter is no longer exempt, because so many exceed a quota of theirs."""
+def _has_lost_exemption(group: WriteGroup, put: AnyPut) -> bool:
+    """Whether a put is a subscriber's lock or attempt counter under a prefix that holds over twice its quota."""
     if group.quotas is None or group.feature_level < schema.LEVEL_TASK_INDEX:
         return False
     is_offset = not put.lease and len(put.value) <= OFFSET_BYTES_MAX
@@ -197,8 +203,8 @@ def _within(intervals: list[bytes], prefix: bytes) -> Iterable[tuple[bytes, byte
         low = max(intervals[at], first)
         high = min(intervals[at + 1], end)
         if low < high:
-            high_key = high[1:] if high.startswith(schema.LATEST) else None
-            yield low[1:], high_key
+            high_key = high.removeprefix(schema.LATEST) if high.startswith(schema.LATEST) else None
+            yield low.removeprefix(schema.LATEST), high_key
 
 
 async def _subtract_deleted(
@@ -214,11 +220,11 @@ async def _subtract_deleted(
         scan = group.scan_latest(low, high)
         while not scan.done:
             for row, kv in scan.rows(_CHUNK):
-                allowance.charge(1, len(kv))  # charge key by key, since chunk sizes may differ between members
-                if row[1:] not in puts:
+                allowance.charge(keys=1, size=len(kv))  # key by key, since chunk sizes may differ between members
+                if row.removeprefix(schema.LATEST) not in puts:
                     growth.keys -= 1
                     growth.size -= stored_bytes(kv)
-                    if not growth.exceeded():
+                    if not growth.exceeded_limit():
                         return
             await budget.pause_if_spent()
 

@@ -70,7 +70,7 @@ class TaskEvents(NamedTuple):
 
     assigned: list[Delivery]
     cancelled: list[tuple[int, int]]  # (worker, token) of attempts that are no longer wanted
-    ended: list[str]
+    ended: list[str]  # the ids of the tasks that have finished
     queues: set[str]  # the queues that have changed
 
 
@@ -85,27 +85,29 @@ class Tasks:
         store.quotas.subscriptions = lambda: self.ledger.sources
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
-        self._is_announced = False
+        self._is_announced = False  # whether `announce` has reported the current write group
         self._entry_time = 0
-        self.mark = 0  # the id of a pending `mark` command (see task_hashes.py), or 0
+        # The id of a pending `mark` command, or 0. At a mark, all members hash their tasks for the corruption check.
+        self.mark = 0
         self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
         # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
         self._store = store
         self._after_commit: list[Callable[[], None]] = []
-        self._count()
+        self._publish_task_bytes()
         store.on_swap.append(self._reload)
 
     def _reload(self) -> None:
         self._rows.reload()
         self.ledger.load()
         self.timers_from = TIMERS
-        self._count()
+        self._publish_task_bytes()
 
-    def _count(self) -> None:
+    def _publish_task_bytes(self) -> None:
         self._store.task_bytes = self.ledger.totals.bytes
 
     def begin_entry(self, group: WriteGroup) -> None:
+        """Take the time of the next entry, and enable the rules of its feature level."""
         self._entry_time = group.entry_time
         self.lifecycle.has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
         self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
@@ -163,19 +165,20 @@ class Tasks:
         if self.mark:
             mark = self.mark
             self.mark = 0
-            for marked in self.on_mark:
-                marked(mark)
+            for on_mark in self.on_mark:
+                on_mark(mark)
         while self._after_commit:
             self._after_commit.pop()()
         if not self._rows.changes:
             return
 
-        end = self.timers_from
-        if end > TIMERS:  # only on the leader
-            earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < end]
-            self.timers_from = min(earlier, default=end)
+        scan_start = self.timers_from
+        if scan_start > TIMERS:  # only on the leader
+            # A new timer may sort before the start of the leader's scans, which must then move back.
+            earlier_timers = [row for row, value in self._rows.changes.items() if value and TIMERS < row < scan_start]
+            self.timers_from = min(earlier_timers, default=scan_start)
         self._rows.committed()
-        self._count()
+        self._publish_task_bytes()
         self.announce()
         self._is_announced = False
 
@@ -205,6 +208,7 @@ class Tasks:
         kind = command.WhichOneof("command")
         if kind not in _MEMBER_COMMANDS:
             if tasks.has_index and group.auth.table.refuse_stale(who) is None:
+                # Replace the id or name in the command by the stored one. `check` refuses a stale identity.
                 resolve(self._rows, group.auth.table, who.user, command)
             self.check(group, command, who)
 
@@ -234,12 +238,12 @@ class Tasks:
             body = retries.retry(tasks, command.retry, now, who.user)
         elif kind == "set_schedule":
             body = _set_schedule(tasks, command.set_schedule)
-        elif kind in _STEPS:
-            body = _STEPS[kind](tasks, getattr(command, kind), now)
+        elif kind in _SYNC_HANDLERS:
+            body = _SYNC_HANDLERS[kind](tasks, getattr(command, kind), now)
         else:
             raise UnknownRequest("unknown task command: upgrade this member")
 
-        tasks.match(now)
+        tasks.match(now)  # assign waiting tasks to the workers that have capacity
         if isinstance(body, KvError):
             return body
         return AppliedResult(group.latest_revision, body or b"")
@@ -276,10 +280,15 @@ def _set_queue(tasks: Lifecycle, request: TaskSetQueueRequest, now: int) -> None
         row.concurrency = request.concurrency
     if request.HasField("rate"):
         row.rate = request.rate
-        row.next = now
+        row.next = now  # the next task may start at once
 
 
 def _set_schedule(tasks: Lifecycle, request: TaskSetScheduleRequest) -> bytes:
+    """Create or replace a schedule. Returns the encoded response. Raises KvError.
+
+    `request.owner` names the app that declares the schedule, which may replace only its own. `request.if_timer` makes
+    the request conditional: a schedule's timer number changes with every write, and so serves as its version.
+    """
     schedule = request.schedule
     if request.if_timer and tasks.has_transactions:
         tasks.schedules.check_unchanged(schedule.name, request.if_timer)
@@ -310,12 +319,12 @@ def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSe
 
 def _delete_schedule(tasks: Lifecycle, request: TaskDeleteScheduleRequest, _now: int) -> None:
     if request.owner and tasks.has_transactions:
-        tasks.schedules.get_own(request.name, request.owner)
+        tasks.schedules.get_own(request.name, request.owner)  # raises unless the app owns the schedule
     tasks.schedules.delete(request.name)
 
 
 # Handlers of the commands that are quick enough to be synchronous. Their last argument is the entry's time.
-_STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
+_SYNC_HANDLERS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "fail": attempts.fail,
     "index": indexing.index_more,
     "prune": deletion.prune,

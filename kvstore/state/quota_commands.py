@@ -82,6 +82,7 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
     elif not command.HasField("count"):
         raise NO_SUBJECT.fresh()
     elif command.count in quotas.prefixes:
+        # `count` names the prefix whose next keys are to be counted. Its quota may have been removed meanwhile.
         await _count_more(group, quotas.edit(command.count))
     return AppliedResult(group.current_revision, body)
 
@@ -151,6 +152,7 @@ def _set_topic(group: WriteGroup, requested: TopicLimits) -> TopicLimits:
     topics = {stored.topic: stored for stored in state.topics}
     limits = topics.pop(requested.topic, TopicLimits())
     limits.MergeFrom(requested)
+    # Store only the fields that this version knows.
     limits.DiscardUnknownFields()
     if limits.max_age_ms or limits.max_bytes or limits.max_messages:
         topics[requested.topic] = limits
@@ -174,18 +176,21 @@ def _remove(quotas: QuotaChanges, request: RemoveQuotaRequest) -> bool:
 
 
 async def _count_more(group: WriteGroup, quota: PrefixQuota) -> None:
-    """Add the next batch of uncounted keys to the usage. The batch depends only on live keys, so all members agree."""
+    """Add the next batch of uncounted keys to the usage. The batch depends only on live keys, so all members agree.
+
+    `quota.uncounted` is the first key that has not been counted. It is unset once the count is complete.
+    """
     if not quota.HasField("uncounted"):
         return
     budget = group.budget()
     _, high = prefix_bounds(quota.prefix)
     scan = group.scan_latest(quota.uncounted, high)
-    keys_end = quota.used_keys + STEP_KEYS
-    bytes_end = quota.used_bytes + STEP_BYTES
+    stop_at_keys = quota.used_keys + STEP_KEYS
+    stop_at_bytes = quota.used_bytes + STEP_BYTES
     while not scan.done:
         for row, kv in scan.rows(_CHUNK):
-            if quota.used_keys >= keys_end or quota.used_bytes >= bytes_end:
-                quota.uncounted = row[1:]
+            if quota.used_keys >= stop_at_keys or quota.used_bytes >= stop_at_bytes:
+                quota.uncounted = row.removeprefix(schema.LATEST)
                 return
             quota.used_keys += 1
             quota.used_bytes += stored_bytes(kv)

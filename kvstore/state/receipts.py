@@ -3,12 +3,16 @@
 The member that receives such a request adds an idempotency tag. Apply stores a receipt under the tag's key and user:
 
     tag        DIGEST GENERATION KEY        the digest is that of the client's request
-    receipt    DIGEST KIND REVISION REST    KIND is _INLINE with the response, a status code with the error's message,
-                                            or _APART with the outcome of a txn's compares; the response may have a row
+    receipt    DIGEST KIND REVISION REST    stored under the row name GENERATION KEY [0x00 USER]
 
-Log time is divided into generations of RETENTION_MS, and only the current one and its two neighbours are kept. A timed
-key belongs to the generation of its time and is refused outside of these three, so it can never be applied twice. An
-opaque key belongs to the generation in which it was first applied.
+    KIND            REST
+    _INLINE         the response
+    _APART          whether the txn's compares held; the response has a row of its own, if it was kept
+    a status code   the message of the error that refused the request
+
+Log time is divided into generations of RETENTION_MS, and only the current one and its two neighbours are kept. A key
+with a timestamp belongs to the generation of that time, and is refused outside of these three, so it can never be
+applied twice. Any other key is *opaque*, and belongs to the generation in which it was first applied.
 
 All of this is replicated state, so the constants and texts here can change only with a feature level.
 """
@@ -37,9 +41,10 @@ _RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # the fixed-size head of a rece
 _INLINE: Final = 0
 _APART: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
-_COMPARES: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
+# What an error says about the compares, by the REST of an _APART receipt. REST is empty if there was no txn.
+_COMPARES_TEXT: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
 # Refusals with these codes get no receipt, because the same request may succeed later.
-_PASSING: Final = frozenset(
+_TRANSIENT_CODES: Final = frozenset(
     (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNAVAILABLE, Code.DATA_LOSS)
 )
 
@@ -48,7 +53,7 @@ def generation_of(time_ms: int) -> bytes:
     return (time_ms // RETENTION_MS).to_bytes(GENERATION_BYTES, "big")
 
 
-def _suffix(user: str) -> bytes:
+def _user_suffix(user: str) -> bytes:
     return b"\0" + user.encode()  # unambiguous, since an idempotency key has no zero bytes
 
 
@@ -78,7 +83,7 @@ class Receipts:
         """
         generation = tag[DIGEST_BYTES:_KEY_AT]
         if user:
-            tag += _suffix(user)
+            tag += _user_suffix(user)
         if generation != OPAQUE:
             return [tag[DIGEST_BYTES:]] if generation in self._kept else []
 
@@ -120,19 +125,19 @@ class Receipts:
             return KvError(Code(kind), rest.decode())
         response = self.rows.response(name)
         if response is None:
-            return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES[rest])
+            return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES_TEXT[rest])
         return AppliedResult(revision, response)
 
     def response_bytes_max(self, tag: bytes) -> int:
         """Return the size of the largest response that would be kept for this tag."""
-        name = self._names(tag, "")[0]
+        name = self._names(tag, user="")[0]
         used = self.rows.response_bytes(name[:GENERATION_BYTES])
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
         """Store a refusal, so that a duplicate still in flight cannot succeed after the caller has seen the error."""
-        if error.code not in _PASSING and error != errors.AUTH_OLD_REVISION:
-            self._put(self._names(tag, user)[0], tag, int(error.code), 0, error.message.encode())
+        if error.code not in _TRANSIENT_CODES and error != errors.AUTH_OLD_REVISION:
+            self._put(self._names(tag, user)[0], tag, int(error.code), revision=0, rest=error.message.encode())
 
     def remember(
         self, tag: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
@@ -153,21 +158,22 @@ class Receipts:
         self._put(name, tag, _APART, revision, compares)
 
     def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
-        self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])
+        self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])  # packs only the tag's digest
 
     # For the shortcut of a whole entry of plain puts, whose responses are empty
 
     def of_user(self, tags: list[bytes], user: str) -> list[bytes]:
-        """Return the tags in the form that the next two methods take."""
+        """Append the user to each tag, as `new_names` and `remember_puts` expect."""
         if not user:
             return tags
-        suffix = _suffix(user)
+        suffix = _user_suffix(user)
         return [tag + suffix for tag in tags]
 
     def new_names(self, tags: list[bytes]) -> list[bytes] | None:
         """Return the receipt row name for each tag, or None if any key is a repeat or has an out-of-range timestamp."""
         # Usually all keys have timestamps of one generation, so each receipt has only one possible name.
         names = [tag[DIGEST_BYTES:] for tag in tags]
+        # Names begin with their generation. So if the lowest and the highest name share one, all names do.
         generation = min(names)[:GENERATION_BYTES]
         if generation in self._kept and max(names).startswith(generation):
             return names if self._are_new(names) else None
@@ -175,7 +181,7 @@ class Receipts:
         names = []
         possible_names: list[bytes] = []
         for tag in tags:
-            candidates = self._names(tag, "")
+            candidates = self._names(tag, user="")
             if not candidates:
                 return None
             names.append(candidates[0])

@@ -28,10 +28,10 @@ class Read(NamedTuple):
 
 
 def reads_of(txn: AnyTxn | None) -> list[Read]:
-    """Return the txn's reads. The list may end early once it covers more than SHARE_KEYS keys."""
+    """Return the txn's reads. The list may end early beyond SHARE_KEYS keys, the most that a small response has."""
     reads: list[Read] = []
     writes: list[tuple[bytes, int]] = []  # keys and sizes, sorted
-    keys = 0
+    key_count = 0
     for op in all_ops(txn):
         kind = op.WhichOneof("request")
         if kind is None:
@@ -44,8 +44,8 @@ def reads_of(txn: AnyTxn | None) -> list[Read]:
             written = _sizes_within(writes, request.key, request.range_end)
             is_past = is_range and request.revision > 0
             reads.append(Read(request.key, request.range_end, is_past, written))
-            keys += len(written)
-            if keys > SHARE_KEYS:
+            key_count += len(written)
+            if key_count > SHARE_KEYS:
                 break
         elif kind == "request_increment":
             insort(writes, (request.key, len(request.key) + _NUMBER_BYTES))
@@ -57,6 +57,7 @@ def reads_of(txn: AnyTxn | None) -> list[Read]:
 
 
 def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes) -> list[int]:
+    """Return the sizes of those writes whose keys lie in a range. `writes` has (key, size), sorted."""
     low, high = range_bounds(key, range_end)
     start = bisect_left(writes, (low, 0))
     end = len(writes) if high is None else bisect_left(writes, (high, 0))
@@ -65,21 +66,21 @@ def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes)
 
 async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
     """Whether the reads cover at most SHARE_KEYS keys and `bytes_max` bytes. Works in slices."""
-    keys = 0
+    key_count = 0
     size = 0
     budget = reader.budget()
     for read in reads:
         if read.is_past:
             return False
-        keys += len(read.written)
+        key_count += len(read.written)
         size += sum(read.written)
         for kvs in _stored(reader, read):
-            keys += len(kvs)
+            key_count += len(kvs)
             size += sum(map(len, kvs))
-            if keys > SHARE_KEYS or size > bytes_max:
+            if key_count > SHARE_KEYS or size > bytes_max:
                 return False
             await budget.pause_if_spent()
-    return keys <= SHARE_KEYS and size <= bytes_max
+    return key_count <= SHARE_KEYS and size <= bytes_max
 
 
 def _stored(reader: Reader, read: Read) -> Iterator[list[bytes]]:
@@ -89,7 +90,7 @@ def _stored(reader: Reader, read: Read) -> Iterator[list[bytes]]:
         yield [] if kv is None else [kv]
         return
     scan = reader.scan_latest(*range_bounds(read.key, read.range_end))
-    count = 1
+    chunk_keys = 1
     while not scan.done:
-        yield [kv for _, kv in scan.rows(count)]
-        count = min(2 * count, _CHUNK_MAX)
+        yield [kv for _, kv in scan.rows(chunk_keys)]
+        chunk_keys = min(2 * chunk_keys, _CHUNK_MAX)

@@ -3,9 +3,8 @@
 A shortcut takes only a request that succeeds. It leaves every other request, such as one that its user may not make, to
 the general path and changes nothing. So each error has one source. The general path never calls a shortcut.
 
-A shortcut stays only if it saves at least 3 % of the members' CPU time on its workload. The table has the CPU time of
-apply for one request in the compiled build, and three times the difference as a share of what three members need in all
-without the shortcut.
+A shortcut stays only if it saves at least 3 % of the members' CPU time on its workload. The table shows the CPU time
+for applying one request in the compiled build. The gain is the saved share of the total CPU time of three members.
 
     shortcut            workload                                without    with   gain
     try_runs            puts, 50 connections                      12 us    8 us    5 %
@@ -16,6 +15,8 @@ without the shortcut.
     _try_submit         submissions, 20 at a time                 91 us   46 us   20 %
     _try_complete       completions, 20 at a time                 59 us   37 us    9 %
     _try_complete       steps of 20 workflow runs                 59 us   36 us   11 %
+
+A shortcut returns None to leave a request to the general path. `responds` says whether a response must be built.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -62,7 +63,10 @@ _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on ano
 
 
 def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
-    """Return the runs of an entry if all its requests are new, and no permission or quota can refuse its puts."""
+    """Return the runs of an entry if all its requests are new, and no permission or quota can refuse its puts.
+
+    A run is a series of consecutive puts from one member and user. The list is empty if the entry does not qualify.
+    """
     runs = runs_of(batch)
     seen: dict[int, tuple[int, int]] = {}  # the newest (boot, sequence) of each member
     for run in runs:
@@ -75,6 +79,7 @@ def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
 
 
 def _needs_general_path(group: WriteGroup, run: Run) -> bool:
+    # `run.last` is a consumer group's dispatch or acknowledgement that follows the puts.
     # At older levels, the general path removes the fields that the level does not have.
     if run.last is not None and group.feature_level < schema.LEVEL_TASK_INDEX:
         return True
@@ -97,8 +102,8 @@ async def try_runs(  # noqa: PLR0912
 ) -> list[tuple[int, Result]] | None:
     """Apply the runs of `runs_to_apply`, or return None if a put is a repeat. `own` is this member's (id, boot)."""
     tags = [tag for run in runs for tag in receipts.of_user(run.tags, run.who.user)]
-    names = receipts.new_names(tags) if tags else []
-    if names is None:
+    receipt_names = receipts.new_names(tags) if tags else []
+    if receipt_names is None:
         return None
 
     results: list[tuple[int, Result]] = []
@@ -111,21 +116,21 @@ async def try_runs(  # noqa: PLR0912
         is_ours = (run.member, run.boot) == own
         group.user = run.who.user
         revisions: list[int] = []  # not always consecutive, since a put over an expired key first deletes that key
-        for at, key in enumerate(run.keys):
-            if at % READ_AHEAD == 0:
-                if origins:
+        for index, key in enumerate(run.keys):
+            if index % READ_AHEAD == 0:
+                if origins:  # no pause is needed before the entry's first write
                     await budget.pause_if_spent()
                 if cold.is_active():
-                    await cold.warm_for_apply(run.keys[at : at + READ_AHEAD])
-                group.read_ahead(run.keys[at : at + READ_AHEAD])
+                    await cold.warm_for_apply(run.keys[index : index + READ_AHEAD])
+                group.read_ahead(run.keys[index : index + READ_AHEAD])
 
-            condition = run.conditions.get(at) if run.conditions else None
+            condition = run.conditions.get(index) if run.conditions else None
             result: Result | None
             if condition is None:
-                result = _put(group, key, run.values[at], is_ours)
+                result = _put(group, key, run.values[index], is_ours)
             else:
                 compare = Compare.FromString(condition.compare)
-                result = _compare_and_set(group, [compare], key, run.values[at], is_ours)
+                result = _compare_and_set(group, [compare], key, run.values[index], is_ours)
             if result is not None:
                 origins.append(encode_plain_origin(group.revision_varint, position, author))
             else:
@@ -134,21 +139,21 @@ async def try_runs(  # noqa: PLR0912
 
             revisions.append(group.current_revision)
             if is_ours:
-                results.append((run.sequences[at], result))
+                results.append((run.sequences[index], result))
             position += 1
             if position % _PAUSE_INTERVAL == 0 and budget.spent():
                 await budget.pause()
 
-        if run.last is not None:
+        if run.last is not None:  # a consumer group's request that follows the puts
             outcome = await general(run.last, position, is_ours)
             position += 1
             if is_ours:
                 results.append((run.sequences[-1], outcome))
             await budget.pause_if_spent()
-        tagged_revisions += [revisions[at] for at in run.tagged]
+        tagged_revisions += [revisions[index] for index in run.tagged]
         group.see(run.member, (run.boot, run.sequences[-1]))
     if tags:
-        receipts.remember_puts(names, tags, tagged_revisions)
+        receipts.remember_puts(receipt_names, tags, tagged_revisions)
     return results
 
 
@@ -201,10 +206,10 @@ def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedR
     success = request.success
     if len(success) != 1:
         return None
-    for other in request.failure:
-        if not other.HasField("request_range"):
+    for failure_op in request.failure:
+        if not failure_op.HasField("request_range"):
             return None
-        check_op(other, None)
+        check_op(failure_op, max_nested_ops=None)
 
     put = success[0].request_put
     if _is_plain(group, put):
@@ -212,30 +217,30 @@ def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedR
     delete = success[0].request_delete_range
     if not delete.key or delete.range_end or delete.prev_kv:
         return None
-    return _compare_and_set(group, request.compare, delete.key, None, responds)
+    return _compare_and_set(group, request.compare, delete.key, value=None, responds=responds)
 
 
 def _compare_and_set(
     group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, responds: bool
 ) -> AppliedResult | None:
     """Put the key, or delete it if `value` is None, provided that all compares are of single keys and hold."""
-    size = 0
-    compared = b""
-    parsed: KeyValue | None = None  # the current KeyValue of `compared`
+    bytes_read = 0
+    compared_key = b""
+    compared_kv: KeyValue | None = None  # the current KeyValue of `compared_key`
     for compare in conditions:
-        compared = compare.key
-        if not compared or compare.range_end:
+        compared_key = compare.key
+        if not compared_key or compare.range_end:
             return None
-        kv = group.get_unexpired(compared)
+        kv = group.get_unexpired(compared_key)
         if kv is None:
-            parsed = None
+            compared_kv = None
             holds = holds_for_none(compare)
         else:
-            size += len(kv)
-            if size > SHARE_BYTES:
-                return None
-            parsed = KeyValue.FromString(kv)
-            holds = compares(compare, parsed)
+            bytes_read += len(kv)
+            if bytes_read > SHARE_BYTES:
+                return None  # the general path limits the cost of large reads
+            compared_kv = KeyValue.FromString(kv)
+            holds = compares(compare, compared_kv)
         if not holds:
             return None
 
@@ -243,20 +248,21 @@ def _compare_and_set(
     group.txn_succeeded = True
     body = b""
     if value is not None:
-        tag = txn.RESPONSE_PUT
-        group.put_plain(key, value, parsed if compared == key else None)
+        response_tag = txn.RESPONSE_PUT
+        # If the last compare has parsed this key's KeyValue, the put need not parse it again.
+        group.put_plain(key, value, compared_kv if compared_key == key else None)
     else:
-        tag = txn.RESPONSE_DELETE
+        response_tag = txn.RESPONSE_DELETE
         group.deletes += 1
         prev = group.get_unexpired(key)
         if prev is not None:
             group.delete(key, prev)
-        if group.end_request():
+        if group.end_request():  # closes the revision, and returns whether anything has changed
             body = _DELETED_ONE
 
     if not responds:
         return _NO_RESULT
-    response = field(tag, txn.nested_header(group.current_revision) + body)
+    response = field(response_tag, txn.nested_header(group.current_revision) + body)
     return AppliedResult(group.current_revision, txn.SUCCEEDED + field(RESPONSES_TAG, response))
 
 
@@ -272,7 +278,7 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
     if group.expired_until() and group.get_unexpired(key) != group.get_latest(key):
         return None  # the key has expired, and must be deleted first
 
-    check_op(op, None)
+    check_op(op, max_nested_ops=None)
     if is_put:
         txn.put_key(group, op.request_put)
         body = b""
@@ -283,7 +289,7 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 
 
 def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity | None) -> AppliedResult | None:
-    """Take the submission or completion of one task, or a step, if it has no transaction and no idempotency key."""
+    """Take one task's submission or completion, or a workflow step, if it has no txn and no idempotency key."""
     command = request.task
     lifecycle = tasks.lifecycle
     kind = command.WhichOneof("command")
@@ -307,15 +313,16 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     response: bytes | None = None
     if not isinstance(message, TaskSubmitRequest):
         response = _try_complete(lifecycle, message, group.entry_time)
-    elif not message.HasField("part"):
+    elif not message.HasField("part"):  # not a part of a large group
         response = _try_submit(group, lifecycle, new_tasks[0])
     if response is None:
         return None
-    lifecycle.match(group.entry_time)
+    lifecycle.match(group.entry_time)  # assign waiting tasks to the workers that have capacity
     return AppliedResult(group.current_revision, response)
 
 
 def _try_submit(group: WriteGroup, tasks: Lifecycle, task: Task) -> bytes | None:
+    """Create a task that is in no group and has no unique key. Returns the encoded response."""
     if task.then or task.waits_for or task.unique_key:
         return None
     # The general path checks the limit on queues, also for the queue of a failure handler.
@@ -334,6 +341,7 @@ def _try_submit(group: WriteGroup, tasks: Lifecycle, task: Task) -> bytes | None
 
 
 def _try_complete(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> bytes | None:
+    """Record a workflow step (a checkpoint), or complete a task. Returns the encoded response."""
     if request.HasField("checkpoint"):
         attempt, head = appends.find_run(tasks, request)
         if request.checkpoint.HasField("entry") and appends.is_new(tasks, head, request.checkpoint):
@@ -342,7 +350,7 @@ def _try_complete(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> b
 
     if attempts.held_attempt(tasks, request.id, request.token) is None:
         return None
-    unread = attempts.finish(tasks, request, now)
-    if not unread:
+    unread_signals = attempts.finish(tasks, request, now)
+    if not unread_signals:
         return attempts.COMPLETED
-    return TaskCompleteResponse(completed=True, unread_signals=unread).SerializeToString()
+    return TaskCompleteResponse(completed=True, unread_signals=unread_signals).SerializeToString()

@@ -9,6 +9,14 @@ so a refused txn changes nothing. A range in the txn sees the changes of the ope
 
 What a request may cost is limited by mvcc/entry_cost.py. If only its response is too costly, the request is applied as
 on every other member, and its caller gets an error that says so.
+
+Terms:
+
+    path       whether the compares hold, for the txn and then for each nested txn that runs
+    cost       limits what every member reads for the request; exceeding it refuses the request
+    meter      limits what this member reads and keeps for the response; exceeding it drops only the response
+    budget     a time slice; when it is spent, the evaluator pauses so that the event loop can serve others
+    responds   whether the response must be built
 """
 
 from collections.abc import Callable, Iterator
@@ -42,6 +50,7 @@ from kvstore.state.expiry import expire, time_to_live
 from raft.varint import varint
 
 _CHUNK: Final = 256
+_OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
 
 SUCCEEDED: Final = b"\x10\x01"  # TxnResponse.succeeded = true
 _EMPTY_HEADER: Final = b"\x0a\x00"
@@ -98,9 +107,9 @@ def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
 def _charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
     """Add to `cost` the size of the stored value, if ignore_value or ignore_lease needs it. Raises KvError."""
     if request.ignore_value:
-        cost.copies.charge(0, len(reader.get_latest(request.key) or b""))
+        cost.copies.charge(keys=0, size=len(reader.get_latest(request.key) or b""))
     elif request.ignore_lease:
-        cost.compares.charge(0, len(reader.get_latest(request.key) or b""))
+        cost.compares.charge(keys=0, size=len(reader.get_latest(request.key) or b""))
 
 
 def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
@@ -133,7 +142,7 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     return prev
 
 
-def _repeated(tag: bytes, kvs: list[bytes], front: bytes = b"") -> bytes:
+def _encode_kvs(tag: bytes, kvs: list[bytes], front: bytes = b"") -> bytes:
     """Encode a repeated field of KeyValues, after the bytes `front`."""
     parts = [front]
     for kv in kvs:
@@ -169,7 +178,7 @@ def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
     A put may follow an open-ended delete of its key. With ignore_value or ignore_lease, that put needs the deleted key
     and is refused here. etcd lacks this check, and crashes.
     """
-    deleted_from: bytes | None = None
+    deleted_from: bytes | None = None  # the txn has so far deleted all keys from this one on
     for op in ops:
         refused = None
         if op.HasField("request_put"):
@@ -181,7 +190,7 @@ def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
                     refused = errors.KEY_NOT_FOUND
         elif op.HasField("request_delete_range"):
             delete = op.request_delete_range
-            if delete.range_end == b"\0":
+            if delete.range_end == _OPEN_END:
                 deleted_from = delete.key if deleted_from is None else min(deleted_from, delete.key)
         elif op.HasField("request_range"):
             refused = _refuse_revision(reader, op.request_range.revision)
@@ -223,7 +232,7 @@ async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list
             if op.HasField("request_put"):
                 _charge_put(reader, op.request_put, cost)
             elif key := single_key(op):
-                cost.compares.charge(0, len(reader.get_latest(key) or b""))
+                cost.compares.charge(keys=0, size=len(reader.get_latest(key) or b""))
             await budget.pause_if_spent()
     return path
 
@@ -231,6 +240,7 @@ async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list
 async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost, queue: str = "") -> None:
     """Raise KvError if the state does not allow one of the operations that will run."""
     _check_path(group, ops)
+    # All operations of a txn have one type: etcd's, or KeysOp, which adds increments and TTLs.
     may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
     counters = new_values(group, ops) if may_increment else {}
     if group.quotas is not None:
@@ -238,13 +248,14 @@ async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost, qu
 
 
 def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
+    """Delete the expired keys that the operations will write, so that each write creates its key anew."""
     if group.expired_until():
         group.delete_expired([key for key in map(written_key, ops) if key])
 
 
 async def single(group: WriteGroup, op: AnyOp, responds: bool) -> AppliedResult | KvError:
     """Like `txn`, for a request that is a single operation. The response is that operation's response."""
-    check_op(op, None)
+    check_op(op, max_nested_ops=None)
     cost = group.begin_metered_request()
     await _check_writes(group, [op], cost)
     if group.feature_level >= schema.LEVEL_ISOLATION:
@@ -255,11 +266,11 @@ async def single(group: WriteGroup, op: AnyOp, responds: bool) -> AppliedResult 
     if responds:
         returns_values = op.request_put.prev_kv or op.request_delete_range.prev_kv
         if returns_values:
-            meter = group.meter(None)
-    run = _Run(group, meter)
-    _, body = await run.operation(group, op)
-    if run.error is not None:
-        return errors.applied_without_response(group.latest_revision, run.error)
+            meter = group.meter(allowance=None)
+    execution = _Execution(group, meter)
+    _, body = await execution.operation(group, op)
+    if execution.error is not None:
+        return errors.applied_without_response(group.latest_revision, execution.error)
     return AppliedResult(group.latest_revision, body if responds else b"")
 
 
@@ -275,7 +286,7 @@ async def txn(
     `check` gets the result of the compares and the operations that will run. It raises KvError if the caller cannot do
     its own part, such as creating tasks or sending signals. `queue` is the queue of the task that the txn completes.
     """
-    check_txn(request, None)
+    check_txn(request, max_ops=None)
     cost = group.begin_metered_request()
     limits_cost = group.feature_level >= schema.LEVEL_ISOLATION
     path = await _plan(group, request, cost if limits_cost else None)
@@ -289,12 +300,14 @@ async def txn(
     group.txn_succeeded = succeeded
     _delete_expired(group, ops)
     meter = group.meter(cost.ranges) if responds else None
-    run = _Run(group, meter)
-    parts = await run.txn(group, request, iter(path))
+    execution = _Execution(group, meter)
+    parts = await execution.txn(group, request, iter(path))
 
-    if run.error is not None:
+    if execution.error is not None:
         detail = " (its compares succeeded)" if succeeded else " (its compares failed)"
-        return TxnOutcome(succeeded, errors.applied_without_response(group.latest_revision, run.error, detail), ops)
+        return TxnOutcome(
+            succeeded, errors.applied_without_response(group.latest_revision, execution.error, detail), ops
+        )
     body = b"".join(parts) if responds else b""
     return TxnOutcome(succeeded, AppliedResult(group.latest_revision, body), ops)
 
@@ -314,7 +327,7 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
             meter.keep([reader.get_latest(op.request_put.key) or b""])
         await budget.pause_if_spent()
 
-    for at in range(0, len(deleted), 2):
+    for at in range(0, len(deleted), 2):  # the list is flat: low, high, low, high, ...
         scan = StoredScan(reader.scan(deleted[at], deleted[at + 1]), reader.ended)
         while not scan.done:
             meter.keep([kv for _, kv in scan.rows(_CHUNK)])
@@ -324,17 +337,17 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
 async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResult:
     """Carry out a read-only txn on a view. Raises KvError."""
     assert is_read_only(request)
-    path = await _plan(reader, request, None)
+    path = await _plan(reader, request, cost=None)
     _check_path(reader, list(_on_path(request, iter(path))))
-    run = _Run(reader, meter)
-    parts = await run.txn(None, request, iter(path))
-    if run.error is not None:
-        raise run.error.fresh()
+    execution = _Execution(reader, meter)
+    parts = await execution.txn(None, request, iter(path))
+    if execution.error is not None:
+        raise execution.error.fresh()
     return AppliedResult(reader.current_revision, b"".join(parts))
 
 
 @final
-class _Run:
+class _Execution:
     """Carries out one request's operations. A response that grows too costly is dropped, but the writes continue."""
 
     def __init__(self, reader: Reader, meter: Meter | None) -> None:
@@ -343,7 +356,7 @@ class _Run:
         self._meter = meter
         self.error: KvError | None = None  # why there is no response
 
-    def _give_up(self, meter: Meter, error: KvError) -> None:
+    def _drop_response(self, meter: Meter, error: KvError) -> None:
         meter.release()
         self._meter = None
         self.error = error.fresh()
@@ -355,7 +368,7 @@ class _Run:
                 self._meter.keep(kvs)
                 kept += kvs
             except KvError as error:
-                self._give_up(self._meter, error)
+                self._drop_response(self._meter, error)
                 kept.clear()
 
     def put(self, group: WriteGroup, request: AnyPut) -> bytes:
@@ -363,7 +376,7 @@ class _Run:
         prevs: list[bytes] = []
         if request.prev_kv and prev is not None:
             self._keep(prevs, [prev])
-        return _repeated(KVS_TAG, prevs)
+        return _encode_kvs(KVS_TAG, prevs)
 
     async def delete(self, group: WriteGroup, request: DeleteRangeRequest) -> bytes:
         prevs: list[bytes] = []
@@ -380,19 +393,19 @@ class _Run:
                 if request.prev_kv:
                     self._keep(prevs, [prev])
         count_field = _DELETED_TAG + varint(deleted) if deleted else b""
-        return _repeated(PREV_KVS_TAG, prevs, count_field)
+        return _encode_kvs(PREV_KVS_TAG, prevs, count_field)
 
     async def _delete_range(self, group: WriteGroup, low: bytes, high: bytes | None, prevs: list[bytes] | None) -> int:
         """Delete a range. Expired keys are deleted too, but the response neither counts nor returns them."""
-        until = group.expired_until()
-        if not until:
+        expired_until = group.expired_until()
+        if not expired_until:  # no key has expired
             keep = None if prevs is None else partial(self._keep, prevs)
             return await delete_keys(group, low, high, keep)
 
         counts: list[int] = []
 
         def keep_unexpired(kvs: list[bytes]) -> None:
-            unexpired = [kv for kv in kvs if group.deadline_of(key_of(kv), kv) > until]
+            unexpired = [kv for kv in kvs if group.deadline_of(key_of(kv), kv) > expired_until]
             counts.append(len(unexpired))
             if prevs is not None:
                 self._keep(prevs, unexpired)
@@ -415,7 +428,7 @@ class _Run:
             else:
                 result = await range_(self._reader, request, self._meter)
         except KvError as error:
-            self._give_up(self._meter, error)
+            self._drop_response(self._meter, error)
             return b""
         return range_response(b"", result.kvs, result.count, result.more)
 
@@ -436,14 +449,17 @@ class _Run:
         if isinstance(op, KeysOp) and kind == "request_expire":
             return _RESPONSE_EXPIRE, expire(group, op.request_expire)
         if kind == "request_signal":
-            return _RESPONSE_SIGNAL, b""
+            return _RESPONSE_SIGNAL, b""  # the caller sends the signals after the txn
         body = await self.delete(group, op.request_delete_range)
         return RESPONSE_DELETE, body
 
     async def txn(
         self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None
     ) -> list[bytes]:
-        """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies."""
+        """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies.
+
+        `group` is None for a read-only txn.
+        """
         budget = budget or self._reader.budget()
         succeeded = next(path)
         parts = [SUCCEEDED] if succeeded else []
@@ -460,6 +476,7 @@ class _Run:
                 parts.clear()
             else:
                 header = _EMPTY_HEADER if tag == _RESPONSE_TXN else nested_header(self._reader.latest_revision)
+                # Two nested fields, each with a tag and a length: TxnResponse.responses, and the arm of its ResponseOp.
                 size = len(header) + sum(map(len, body))
                 head = tag + varint(size)
                 parts += (RESPONSES_TAG, varint(len(head) + size), head, header, *body)

@@ -6,7 +6,7 @@ The watch hub only signals new revisions. The changes and their authors are read
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from typing import final
+from typing import Final, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import Backlog, ResponseBudget
@@ -19,13 +19,17 @@ from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 
 Span = tuple[int, int]  # the first and the last revision
 
+# In etcd's ranges, a zero byte is the lowest key. As a range's end, it means that there is no end.
+_FIRST_KEY: Final = b"\0"
+_OPEN_END: Final = b"\0"
+
 
 async def follow(
     hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None = None
 ) -> AsyncGenerator[FollowResponse, None]:
     """Stream changes until cancelled. The request's time is ignored. Raises KvError for an empty range.
 
-    parts: as for `read_history`.
+    parts: the sub-ranges of the request's range that the user may read, or None for the whole range.
     """
     caught_up = False
     key, range_end = _range_to_watch(request, parts)
@@ -35,7 +39,7 @@ async def follow(
                 async for response in _changes(hub, request, parts, first, last):
                     yield response
             elif caught_up:
-                yield FollowResponse(revision=last)
+                yield FollowResponse(revision=last)  # an empty span only reports progress
             if not caught_up:
                 yield FollowResponse(revision=last, caught_up=True)
                 caught_up = True
@@ -47,9 +51,10 @@ def _range_to_watch(request: FollowRequest, parts: Sequence[Bounds] | None) -> t
         return request.key, request.range_end
     if len(parts) == 1:
         low, high = parts[0]
-        return low, high or b"\0"
-    # Progress reveals when a watched key has changed. For all keys together, that is no secret.
-    return b"\0", b"\0"
+        return low, high or _OPEN_END
+    # A watch across several parts would reveal when the forbidden keys between them change. So watch all keys, which
+    # reveals only the store's revision.
+    return _FIRST_KEY, _OPEN_END
 
 
 async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
@@ -81,6 +86,7 @@ async def _changes(
         user=request.user,
         kind=request.kind,
     )
+    # Each response is held back until the next batch arrives, so that the last one can report the full progress.
     pending = FollowResponse()
     warning = pruned_warning(hub.store, first, parts or [range_bounds(request.key, request.range_end)])
     async with aclosing(read_history(hub.store, history_request, parts)) as batches:
@@ -113,25 +119,25 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
             message = WatchResponse.FromString(await mailbox.take())
             if not mailbox.queued_bytes:
                 stream.drained()
-            if message.canceled and message.created:
+            if message.canceled and message.created:  # the watch was refused
                 raise KvError(Code.INVALID_ARGUMENT, message.cancel_reason)
             if message.canceled:
                 return
 
-            first_event, last_event = _span_of_events(message)
+            first_event_revision, last_event_revision = _span_of_events(message)
             is_progress = not message.events and not message.created
-            progress = message.header.revision if is_progress else 0
+            progress_revision = message.header.revision if is_progress else 0
             del message  # free the values, since thousands of readers may be paused at the yields below
 
-            if last_event > covered:
+            if last_event_revision > covered:
                 # Extend the span to the current revision. A reader that is slower than the writers would otherwise fall
                 # ever further behind.
-                begin = max(first_event, covered + 1)
+                begin = max(first_event_revision, covered + 1)
                 covered = hub.store.current_revision
                 yield begin, covered
-            elif progress:
-                covered = max(progress, covered)
-                yield covered + 1, covered
+            elif progress_revision:
+                covered = max(progress_revision, covered)
+                yield covered + 1, covered  # an empty span
     finally:
         stream.close()
         mailbox.close()

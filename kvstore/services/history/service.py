@@ -2,6 +2,9 @@
 
 No stream keeps a view of the store open while it runs, since a slow client would pin that view. A view is not needed
 for consistency, because a past event changes only when its value is erased.
+
+A user may ask for only the readable keys of a range, so the streams work on `parts`: a list of key intervals (low,
+high). In a request, a revision or a time of 0 means that it is not given.
 """
 
 import asyncio
@@ -54,9 +57,18 @@ ERASE_KEY_BYTES_MAX: Final = 4096  # limited because erasure records are never d
 
 PERMISSIONS_CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: the keys that the user may read have changed")
 
+_FIRST_KEY: Final = b"\0"
+# The values of `range_end` that have a special meaning in etcd's API.
+_SINGLE_KEY: Final = b""
+_OPEN_END: Final = b"\0"
 
-def _of_readable_keys(method: Any) -> Any:
-    """Decorate a stream of keys. Instead of the context, it gets the parts of the request's range that it may send."""
+
+def _with_readable_parts(method: Any) -> Any:
+    """Decorate a streaming method, which then gets `parts` in place of the gRPC context.
+
+    The wrapper validates the request, waits for the read barrier unless the request is serializable, and checks
+    permissions. It checks them again before each response, and fails the stream if the readable parts have changed.
+    """
 
     @wraps(method)
     async def stream(service: "HistoryService", request: Any, context: Any) -> AsyncGenerator[Any, None]:
@@ -64,8 +76,9 @@ def _of_readable_keys(method: Any) -> Any:
         login = Login(server.auth, ContextCaller(context))
         if not request.key:
             raise KEY_NOT_PROVIDED.fresh()
+        # Only some types of request have the fields `kind` and `serializable`.
         if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():
-            raise _bad(f"unknown kind of change {request.kind}")
+            raise _invalid_argument(f"unknown kind of change {request.kind}")
         if not getattr(request, "serializable", False):
             await server.linearizable()
 
@@ -80,6 +93,7 @@ def _of_readable_keys(method: Any) -> Any:
 
 
 def _readable_parts(table: AuthTable, who: Identity, request: Any) -> list[Bounds]:
+    """Return the intervals to read. Without `only_readable`, the whole range must be readable. Raises KvError."""
     bounds = range_bounds(request.key, request.range_end)
     if request.only_readable:
         check(table.refuse_stale(who))
@@ -88,12 +102,12 @@ def _readable_parts(table: AuthTable, who: Identity, request: Any) -> list[Bound
     return [bounds]
 
 
-async def _chained(
-    read: Callable[..., AsyncGenerator[T, None]], parts: list[Bounds], *more: int
+async def _read_each_part(
+    read: Callable[..., AsyncGenerator[T, None]], parts: list[Bounds], *revisions: int
 ) -> AsyncGenerator[T, None]:
-    """Yield what `read(low, high, *more)` yields for each of the parts in turn."""
+    """Yield what `read(low, high, *revisions)` yields for each of the parts in turn."""
     for part in parts:
-        async with aclosing(read(*part, *more)) as items:
+        async with aclosing(read(*part, *revisions)) as items:
             async for item in items:
                 yield item
 
@@ -103,39 +117,44 @@ class HistoryService(HistoryServicer):
         self._server = server
         self._digests = Slots(*DIGEST_SLOTS)
 
-    @_of_readable_keys
+    @_with_readable_parts
     async def Read(self, request: pb.ReadHistoryRequest, parts: list[Bounds]) -> AsyncIterator[pb.ReadHistoryResponse]:
+        """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
         store = self._server.store
-        last = store.current_revision
-        header = self._server.header_message(last)
+        last_revision = store.current_revision
+        header = self._server.header_message(last_revision)
         if request.to_revision > 0:
-            last = min(last, request.to_revision)
+            last_revision = min(last_revision, request.to_revision)
         if request.to_time:
-            last = min(last, revision_at(store, request.to_time))
+            last_revision = min(last_revision, revision_at(store, request.to_time))
 
+        # `after` is the last change that the client received before it had to reconnect.
         resumed_after = 0 if request.backwards else request.after.revision
         restore_warning = _restore_warning(store, request, resumed_after)
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
-        request.to_revision = last
-        first = max(request.from_revision, resumed_after)
+        request.to_revision = last_revision
+        first_revision = max(request.from_revision, resumed_after)
 
-        make_response = partial(pb.ReadHistoryResponse, header=header, last_revision=last)
-        changes = None
+        make_response = partial(pb.ReadHistoryResponse, header=header, last_revision=last_revision)
+        ends_with_changes = False
         if restore_warning:
             yield make_response(warning=restore_warning)
-        async with aclosing(with_heartbeats(read_history(store, request, parts))) as lists:
-            async for changes in lists:
-                yield make_response(changes=changes or (), warning=pruned_warning(store, first, parts))
-        if not changes:
-            warning = pruned_warning(store, first, parts)
+        async with aclosing(with_heartbeats(read_history(store, request, parts))) as batches:
+            async for changes in batches:  # None is a heartbeat
+                ends_with_changes = bool(changes)
+                yield make_response(changes=changes or (), warning=pruned_warning(store, first_revision, parts))
+        # Pruning may be the reason why nothing more was found, and the client must then be told.
+        if not ends_with_changes:
+            warning = pruned_warning(store, first_revision, parts)
             if warning:
                 yield make_response(warning=warning)
 
-    @_of_readable_keys
+    @_with_readable_parts
     async def StateAt(self, request: pb.StateAtRequest, parts: list[Bounds]) -> AsyncIterator[pb.StateAtResponse]:
+        """Stream the keys as they were at a revision or a time."""
         store = self._server.store
-        revision = _point(store, parts, request.revision, request.time)
+        revision = _resolve_revision(store, parts, request.revision, request.time)
         make_response = partial(
             pb.StateAtResponse,
             header=self._server.header_message(store.current_revision),
@@ -143,59 +162,67 @@ class HistoryService(HistoryServicer):
             time=time_of(store, revision),
         )
 
-        batches = metered(_chained(partial(state_at, store), parts, revision), store.responses, len)
+        # `metered` counts each batch against the member's memory for responses.
+        batches = metered(_read_each_part(partial(state_at, store), parts, revision), store.responses, len)
         yield make_response(warning=pruned_warning(store, revision, parts))
         async with aclosing(limited(batches, request.limit)) as pages:
             async for kvs, more in pages:
                 shown = map(without_value, kvs) if request.keys_only else kvs
                 yield make_response(kvs=map(KeyValue.FromString, shown), more=more)
 
-    @_of_readable_keys
+    @_with_readable_parts
     async def Diff(self, request: pb.DiffRequest, parts: list[Bounds]) -> AsyncIterator[pb.DiffResponse]:
+        """Stream the keys that differ between two revisions or times. The `from` side may be the later one."""
         if not request.from_revision and not request.from_time:
-            raise _bad("a diff needs from_revision or from_time")
+            raise _invalid_argument("a diff needs from_revision or from_time")
         store = self._server.store
-        old = _point(store, parts, request.from_revision, request.from_time)
-        new = _point(store, parts, request.to_revision, request.to_time)
+        from_revision = _resolve_revision(store, parts, request.from_revision, request.from_time)
+        to_revision = _resolve_revision(store, parts, request.to_revision, request.to_time)
         make_response = partial(
             pb.DiffResponse,
             header=self._server.header_message(store.current_revision),
-            from_revision=old,
-            to_revision=new,
-            from_time=time_of(store, old),
-            to_time=time_of(store, new),
+            from_revision=from_revision,
+            to_revision=to_revision,
+            from_time=time_of(store, from_revision),
+            to_time=time_of(store, to_revision),
         )
 
         def difference(before: bytes | None, after: bytes | None) -> pb.Difference:
-            old_kv, old_ttl_ms = _with_ttl(store, before, old, request.from_time)
-            new_kv, new_ttl_ms = _with_ttl(store, after, new, request.to_time)
+            old_kv, old_ttl_ms = _with_ttl(store, before, from_revision, request.from_time)
+            new_kv, new_ttl_ms = _with_ttl(store, after, to_revision, request.to_time)
             return pb.Difference(before=old_kv, after=new_kv, before_ttl_ms=old_ttl_ms, after_ttl_ms=new_ttl_ms)
 
-        batches = _chained(partial(differences, store), parts, min(old, new), max(old, new))
-        yield make_response(warning=pruned_warning(store, old, parts) or pruned_warning(store, new, parts))
+        # The store compares only forwards in time, so the sides of a backward diff are swapped afterwards.
+        is_backward = from_revision > to_revision
+        earlier, later = sorted((from_revision, to_revision))
+        batches = _read_each_part(partial(differences, store), parts, earlier, later)
+        yield make_response(
+            warning=pruned_warning(store, from_revision, parts) or pruned_warning(store, to_revision, parts)
+        )
         async with aclosing(limited(batches, request.limit)) as pages:
             async for pairs, more in pages:
-                sides = pairs if old <= new else [(after, before) for before, after in pairs]
+                sides = [(after, before) for before, after in pairs] if is_backward else pairs
                 yield make_response(differences=starmap(difference, sides), more=more)
 
-    @_of_readable_keys
+    @_with_readable_parts
     async def Follow(self, request: pb.FollowRequest, parts: list[Bounds]) -> AsyncIterator[pb.FollowResponse]:
         store = self._server.store
         restore_warning = _restore_warning(store, request)
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
-        if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
-            raise _bad(EMPTY_RANGE)
+        if _is_empty_range(request.key, request.range_end):
+            raise _invalid_argument(EMPTY_RANGE)
 
         if restore_warning:
             yield pb.FollowResponse(header=self._server.header_message(store.current_revision), warning=restore_warning)
         async with aclosing(with_heartbeats(follow(self._server.hub, request, parts))) as responses:
             async for update in responses:
-                response = update or pb.FollowResponse()
+                response = update or pb.FollowResponse()  # a heartbeat is an empty response
                 response.header.CopyFrom(self._server.header_message(store.current_revision))
                 yield response
 
     async def Budget(self, request: pb.HistoryBudgetRequest, context: Any) -> pb.HistoryBudgetResponse:
+        """Change the retention policy (`budget`) if the request has one, and report the policy and the usage."""
         server = self._server
         store = self._server.store
         if request.HasField("unread_bytes"):
@@ -225,10 +252,11 @@ class HistoryService(HistoryServicer):
         server = self._server
         store = self._server.store
         if not 0 < request.from_revision <= request.to_revision:
-            raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
+            raise _invalid_argument(f"there are no revisions from {request.from_revision} to {request.to_revision}")
+        # Without a leader the barrier cannot be passed, so it is skipped if this member has all the revisions.
         if server.leader_id or request.to_revision > store.current_revision:
             await server.linearizable()  # catch up, since other members may have applied more revisions or an erasure
-        check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
+        check(store.auth.refuse_read(identify(server, context), _FIRST_KEY, _OPEN_END))  # a digest covers all keys
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
 
@@ -256,6 +284,7 @@ class HistoryService(HistoryServicer):
         return response
 
     async def Erasures(self, request: pb.ErasuresRequest, context: Any) -> pb.ErasuresResponse:
+        """List a page of erasures, newest first. They are numbered from 1, and `before` is the cursor."""
         server = self._server
         store = self._server.store
         await check_root(server, context)
@@ -270,7 +299,7 @@ class HistoryService(HistoryServicer):
         )
 
 
-def _bad(message: str) -> KvError:
+def _invalid_argument(message: str) -> KvError:
     return KvError(Code.INVALID_ARGUMENT, message)
 
 
@@ -288,23 +317,27 @@ def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest | pb.Follo
     return skipped or snapshot_warning(store, max(request.from_revision, after), request.from_time, request.user)
 
 
+def _is_empty_range(key: bytes, range_end: bytes) -> bool:
+    return range_end not in (_SINGLE_KEY, _OPEN_END) and key >= range_end
+
+
 def _check_erase(request: pb.EraseRequest) -> None:
     if not request.key:
         raise KEY_NOT_PROVIDED.fresh()
-    if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
-        raise _bad("there are no keys to erase, because range_end is not after the key")
+    if _is_empty_range(request.key, request.range_end):
+        raise _invalid_argument("there are no keys to erase, because range_end is not after the key")
     if max(len(request.key), len(request.range_end)) > ERASE_KEY_BYTES_MAX:
-        raise _bad(f"a key to erase can have at most {ERASE_KEY_BYTES_MAX} bytes; give a prefix of it")
+        raise _invalid_argument(f"a key to erase can have at most {ERASE_KEY_BYTES_MAX} bytes; give a prefix of it")
     if request.revision < 0:
-        raise _bad(f"there is no revision {request.revision}")
+        raise _invalid_argument(f"there is no revision {request.revision}")
 
 
-def _point(store: MvccStore, parts: list[Bounds], revision: int, time: int) -> int:
+def _resolve_revision(store: MvccStore, parts: list[Bounds], revision: int, time: int) -> int:
     """Resolve a revision or a time to a revision. Raises KvError if the state at that revision is not available."""
     if revision and time:
-        raise _bad("give a revision or a time, not both")
+        raise _invalid_argument("give a revision or a time, not both")
     if revision < 0:
-        raise _bad(f"there is no revision {revision}")
+        raise _invalid_argument(f"there is no revision {revision}")
     if revision > store.current_revision:
         raise FUTURE_REVISION.fresh()
 
@@ -335,20 +368,20 @@ async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGene
 
 async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
     """Yield the items of `source`, and None whenever `source` has been silent for HEARTBEAT_SECONDS."""
-    coming: asyncio.Task[T | None] | None = None
+    next_item: asyncio.Task[T | None] | None = None
     try:
         while True:
-            coming = asyncio.create_task(_next(source))
-            while not await _finishes_within(coming, HEARTBEAT_SECONDS):
+            next_item = asyncio.create_task(_next(source))
+            while not await _finishes_within(next_item, HEARTBEAT_SECONDS):
                 yield None
-            item = coming.result()
-            if item is None:
+            item = next_item.result()
+            if item is None:  # `source` is exhausted
                 return
             yield item
     finally:
-        if coming is not None:
-            coming.cancel()
-            await asyncio.gather(coming, return_exceptions=True)
+        if next_item is not None:
+            next_item.cancel()
+            await asyncio.gather(next_item, return_exceptions=True)
         await source.aclose()
 
 

@@ -59,7 +59,10 @@ class AttemptEncoder:
         self._records: Records | None = None
 
     def encode(self, delivery: Delivery) -> bytes:
-        """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf."""
+        """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf.
+
+        `delivery` is the ledger's record of the attempt: `item` is the task's id, and `number` the fencing token.
+        """
         id_ = delivery.item
         parts = [field(_TASK_TAG, self._tasks.definition(id_))]  # the task is stored encoded
         parts += [_TOKEN_TAG, varint(delivery.number), _NUMBER_TAG, varint(delivery.attempt)]
@@ -68,6 +71,7 @@ class AttemptEncoder:
             change = self._change(id_)
             if change:
                 parts.append(field(_CHANGE_TAG, change))
+        # A new workflow run comes with its empty journal, which saves the worker a request.
         if is_run(delivery.listing):
             journal = self._tasks.empty_journal(id_)
             if journal is not None:

@@ -37,6 +37,7 @@ log = structlog.get_logger(__name__)
 # The name prefix of a trial restore's folder. A member removes such folders at startup, and an erasure waits until they
 # are gone.
 TRIAL_PREFIX: Final = "snapshot-file-trial"
+_KEEP_ALL: Final = 0  # as a value of `keep`
 
 
 @final
@@ -61,9 +62,10 @@ class BackupJob:
         destination = self._server.shipper.destination
         assert local is not None
         assert destination is not None
-        await in_daemon_thread(local.list)  # fails if the folder has vanished and there is no URL
+        # The listing is only a probe. It fails if the folder has vanished and there is no --backup-url.
+        await in_daemon_thread(local.list)
         await self._refuse_if_encrypted(local)
-        schedules = await self._schedules()
+        schedules = await self._keep_by_schedule()
 
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
@@ -80,17 +82,17 @@ class BackupJob:
                 raise
             result["url"] = destination.url(name)
             buckets.append(destination)
-        await in_daemon_thread(partial(_move, path, path.with_name(name)))
+        await in_daemon_thread(partial(_move, path, path.with_name(name)))  # drops the prefix UNCOPIED
 
         reports = [await _prune(bucket, header, keep, schedules, has_failed=False) for bucket in buckets]
         reports.append({"warning": self._server.shipper.job_warning})
         return {**result, **_merged(reports)}
 
-    async def _schedules(self) -> dict[str, int]:
+    async def _keep_by_schedule(self) -> dict[str, int]:
         """Return the `keep` of each backup schedule, paused or not, by its name."""
         keep_by_name = dict[str, int]()
         after = ""
-        while page := list_schedules(self._server.store, after, 100):
+        while page := list_schedules(self._server.store, after, count=100):
             for schedule in page:
                 if (schedule.task.queue, schedule.task.name) == (BACKUP_QUEUE, "backup"):
                     keep_by_name[given_name(schedule.name)] = _keep_argument(schedule.task.payload)
@@ -134,14 +136,14 @@ class BackupJob:
 
 
 def _keep_argument(payload: bytes) -> int:
-    """Return the argument `keep` of a backup task."""
+    """Return the argument `keep` of a backup task, whose payload is [args, kwargs] in JSON."""
     try:
         args, kwargs = json.loads(payload or b"[[], {}]")
         if args:
             return int(args[0])
         return int(kwargs.get("keep", BACKUPS_KEPT))
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
-        return 0  # an edit has made the arguments invalid, so the schedule's earlier backups all stay
+        return _KEEP_ALL  # an edit has made the arguments invalid, so the schedule's earlier backups all stay
 
 
 def _merged(reports: list[dict[str, str]]) -> dict[str, str]:
@@ -163,7 +165,7 @@ async def _prune(
     bucket: Bucket, newest: Header, keep: int, schedules: dict[str, int], *, has_failed: bool
 ) -> dict[str, str]:
     """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
-    if not keep:
+    if keep == _KEEP_ALL:
         return {}
 
     report: dict[str, str] = {}
@@ -178,7 +180,9 @@ async def _prune(
         report["warning"] = f"could not delete old backups: {error}"
 
     if deleted:
-        span = " to ".join(dict.fromkeys([deleted[-1], deleted[0]]))  # the oldest file is deleted last
+        newest_deleted = deleted[0]
+        oldest_deleted = deleted[-1]
+        span = oldest_deleted if oldest_deleted == newest_deleted else f"{oldest_deleted} to {newest_deleted}"
         report["deleted"] = f"{len(deleted)} in {bucket.location} ({span})"
     return report
 
@@ -188,11 +192,13 @@ async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None
 
     This runs an operator's commands in subprocesses, so it does not slow down the member's event loop.
     """
-    key = [f"--key-file={key_file}"] if key_file else []
+    key_flags = [f"--key-file={key_file}"] if key_file else []
     await _run_trial(
-        scratch, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key]
+        scratch, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key_flags]
     )
-    await _run_trial(scratch, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key, "--", str(file)])
+    await _run_trial(
+        scratch, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key_flags, "--", str(file)]
+    )
 
 
 async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None:
@@ -205,11 +211,11 @@ async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None
         env={**os.environ, "TMPDIR": folder.name},
     )
     try:
-        _, errors = await process.communicate()
+        _, stderr = await process.communicate()
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await in_daemon_thread(folder.cleanup)
     if process.returncode:
-        cause = errors.decode(errors="replace").strip().rpartition("\n")[2]  # earlier lines report the progress
-        raise RuntimeError(f"the backup cannot be restored: {cause}")
+        _, _, last_line = stderr.decode(errors="replace").strip().rpartition("\n")  # earlier lines report the progress
+        raise RuntimeError(f"the backup cannot be restored: {last_line}")

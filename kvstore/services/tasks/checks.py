@@ -1,4 +1,8 @@
-"""Validates task requests and fills in their defaults, so that every member applies the same values."""
+"""Validates task requests and fills in their defaults, so that every member applies the same values.
+
+The checks also change the request: they clear the fields that only the cluster may set, and shorten long texts. In a
+group, the *final task* has `waits_for`, and runs after the other tasks, which name it in `then`.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -52,7 +56,7 @@ RATE_MIN: Final = 0.001  # the lowest rate limit of a queue, in task starts per 
 RATE_MAX: Final = 1_000_000
 FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 
-_TIMES: Final = (
+_TIME_FIELDS: Final = (
     "delay_ms",
     "backoff_ms",
     "backoff_max_ms",
@@ -140,12 +144,12 @@ def _check_options(task: Task) -> None:
         if problem := handler_problem(task.on_failure):
             raise bad_request(problem)
         _fill_in_task(task.on_failure)
-        task.on_failure.id = ""
+        task.on_failure.id = ""  # the handler gets its id when the task fails
     _check_group_options(task)
 
     if task.priority > 255:
         raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
-    for name in _TIMES:
+    for name in _TIME_FIELDS:
         if not 0 <= getattr(task, name) <= DURATION_MS_MAX:
             raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
 
@@ -167,6 +171,7 @@ def _check_group_options(task: Task) -> None:
 
 
 def _check_headers(what: str, headers: Sequence[TaskHeader]) -> None:
+    # The slice bounds the work for a request with far too many headers.
     size = sum([len(header.name.encode()) + len(header.value.encode()) for header in headers[: HEADERS_MAX + 1]])
     if len(headers) > HEADERS_MAX or size > HEADER_BYTES_MAX:
         raise bad_request(f"a task's {what} can have at most {HEADERS_MAX} entries with {HEADER_BYTES_MAX} bytes")
@@ -197,7 +202,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     if task.id or task.unique_key or task.start_time_ms or is_in_group(task):
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
     fill_in([task])
-    task.id = ""
+    task.id = ""  # `fill_in` has generated one, but each run gets its own
 
 
 def check_work(request: TaskWorkRequest) -> None:
@@ -214,6 +219,7 @@ def check_work(request: TaskWorkRequest) -> None:
 
 def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
     tasks = request.tasks[:]
+    # A later part of a large group may be empty: it asks the cluster to create the next stored tasks.
     if not (tasks or request.part.offset):
         raise bad_request("the request has no task; use KV.Txn to change only keys")
     fill_in(tasks)
@@ -232,6 +238,7 @@ def _check_txn(max_ops: int, request: TaskSubmitRequest | TaskCompleteRequest) -
 
 
 def _check_part(request: TaskSubmitRequest) -> None:
+    """Validate one part of a group that is too large for one request. The first part has the offset 0."""
     check_name("part.group", request.part.group)
     members = list(request.tasks)
     if not request.part.offset:
@@ -252,6 +259,7 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
 
 
 def _check_append(request: TaskCompleteRequest) -> None:
+    """Validate a checkpoint, which appends an entry to the journal of a workflow run, or drops entries."""
     checkpoint = request.checkpoint
     entry = request.checkpoint.entry
     if not checkpoint.HasField("entry"):
@@ -283,24 +291,24 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
     check_size("a task's id", longest_id, ANY_ID_BYTES_MAX)
 
     # Most attempts have only a result, and need no further check.
-    writing: list[TaskCompleteRequest] = []
+    writing_attempts: list[TaskCompleteRequest] = []
     txns: list[AnyTxn] = []
     for attempt in attempts:
         if attempt.HasField("txn") or attempt.HasField("keys_txn"):
-            writing.append(attempt)
+            writing_attempts.append(attempt)
             txns += txns_of(attempt)
         elif attempt.tasks or attempt.HasField("checkpoint"):
-            writing.append(attempt)
+            writing_attempts.append(attempt)
 
     check_all_ops(txns, max_ops)
-    following = sum([len(attempt.tasks) for attempt in writing])
-    if following > FOLLOWING_MAX:
-        raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
-    if any(attempt.checkpoint.drop for attempt in writing):
+    new_task_count = sum([len(attempt.tasks) for attempt in writing_attempts])
+    if new_task_count > FOLLOWING_MAX:
+        raise bad_request(f"these attempts submit {new_task_count} tasks; at most {FOLLOWING_MAX} are allowed")
+    if any(attempt.checkpoint.drop for attempt in writing_attempts):
         raise bad_request("a checkpoint that drops entries needs a call of Complete to itself")
-    if request.is_ack and (writing or any(attempt.result for attempt in attempts)):
+    if request.is_ack and (writing_attempts or any(attempt.result for attempt in attempts)):
         raise bad_request("with is_ack, attempts cannot have a result, a transaction, tasks or a checkpoint")
-    for attempt in writing:
+    for attempt in writing_attempts:
         check_complete(max_ops, attempt)
 
 

@@ -13,12 +13,12 @@ _ATTEMPT_TAG: Final = b"\x12"  # of TaskCompleteManyResponse.attempts
 _RESPONSE_TAG: Final = b"\x0a"  # of the response in a TaskCompletion
 
 
-def _attempt(response: bytes) -> bytes:
+def _encode_attempt(response: bytes) -> bytes:
     """Return an encoded item of TaskCompleteManyResponse.attempts."""
     return field(_ATTEMPT_TAG, field(_RESPONSE_TAG, response))
 
 
-_COMPLETED: Final = _attempt(COMPLETED)
+_COMPLETED: Final = _encode_attempt(COMPLETED)
 
 
 @final
@@ -26,8 +26,8 @@ class Completions:
     """Calls `done` when each of `count` attempts has its result."""
 
     def __init__(self, count: int, done: Callable[[Result], None]) -> None:
-        self._attempts = [_COMPLETED] * count
-        self._left = count
+        self._attempts = [_COMPLETED] * count  # the usual result; `answer` replaces those that differ
+        self._pending = count
         self._revision = 0
         self._done = done
 
@@ -38,8 +38,8 @@ class Completions:
         else:
             self._revision = max(self._revision, result.revision)
             if result.body != COMPLETED:
-                self._attempts[position] = _attempt(result.body)
+                self._attempts[position] = _encode_attempt(result.body)
 
-        self._left -= 1
-        if not self._left:
+        self._pending -= 1
+        if not self._pending:
             self._done(AppliedResult(self._revision, b"".join(self._attempts)))

@@ -39,6 +39,7 @@ POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # how long a member without a job stays registered as a worker
 TTL_SECONDS: Final = 10
 YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail leaves the job to the others
+_NO_LEASE: Final = 0  # this member is not registered as a worker, or takes no more jobs
 
 
 @final
@@ -48,13 +49,13 @@ class MemberJobs:
         self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}"]
         if server.config.backup_dir:
             self._queues.append(BACKUP_QUEUE)
-        self._lease = 0
+        self._lease = _NO_LEASE
         self._has_failed = False  # whether this member's last backup job has failed
         self._assigned: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         server.tasks.on_events.append(self._on_events)
 
     def _on_events(self, events: TaskEvents) -> None:
-        if self._lease:
+        if self._lease != _NO_LEASE:
             for delivery in events.assigned:
                 if delivery.holder == self._lease:
                     self._assigned.put_nowait(delivery)
@@ -62,12 +63,13 @@ class MemberJobs:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            is_unfit = self._backup_may_fail()
-            if is_unfit and BACKUP_QUEUE in self._waiting():
+            backup_may_fail = self._backup_may_fail()
+            if backup_may_fail and BACKUP_QUEUE in self._queues_with_jobs():
                 await asyncio.sleep(YIELD_SECONDS)
-            if waiting := self._waiting():
+            if waiting := self._queues_with_jobs():
                 try:
-                    await self._work(waiting if is_unfit else self._queues)
+                    # A member whose backup may fail joins the backup queue only for a job that nobody else took.
+                    await self._work(waiting if backup_may_fail else self._queues)
                 except KvError as error:
                     log.warning("could not start a built-in job yet", reason=error.message)
                     await asyncio.sleep(IDLE_SECONDS)
@@ -77,7 +79,7 @@ class MemberJobs:
             return False
         return self._has_failed or bool(self._server.shipper.folder_problem)
 
-    def _waiting(self) -> list[str]:
+    def _queues_with_jobs(self) -> list[str]:
         """Return those of this member's queues in which a job is waiting."""
         queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
         return [name for name in self._queues if name in queues and queues[name].row.waiting]
@@ -88,7 +90,7 @@ class MemberJobs:
         """Propose a request as the member, which has the permissions of root. Raises KvError."""
         await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision, request_id)
 
-    async def _task(self, **command: Any) -> None:
+    async def _propose_command(self, **command: Any) -> None:
         await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())
 
     async def _work(self, queues: list[str]) -> None:
@@ -102,14 +104,14 @@ class MemberJobs:
 
         renewing = asyncio.create_task(self._keep(lease))
         try:
-            await self._task(work=pb.TaskWorkRequest(worker=lease, queues=queues, capacity=1))
+            await self._propose_command(work=pb.TaskWorkRequest(worker=lease, queues=queues, capacity=1))
             with suppress(TimeoutError):
-                while self._lease and not renewing.done():
+                while self._lease != _NO_LEASE and not renewing.done():
                     async with asyncio.timeout(IDLE_SECONDS):
                         delivery = await self._assigned.get()
-                    await self._do(delivery)
+                    await self._run_job(delivery)
         finally:
-            self._lease = 0
+            self._lease = _NO_LEASE
             renewing.cancel()
         await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
 
@@ -122,9 +124,10 @@ class MemberJobs:
             answer: asyncio.Future[list[int] | KvError] = loop.create_future()
             self._server.leases.keep_alive([lease], Answer(answer))
             renewed = await answer
+            # After an error, try again. A TTL of 0 means that the lease is gone.
             ttl = TTL_SECONDS if isinstance(renewed, KvError) else renewed[0]
 
-    async def _do(self, delivery: pb.Delivery) -> None:
+    async def _run_job(self, delivery: pb.Delivery) -> None:
         """Run a job, and report its result or its error."""
         task = read_task(TaskRows(self._server.store), delivery.item)
         log.info("running a built-in job", task=task.id, job=task.name)
@@ -135,7 +138,7 @@ class MemberJobs:
         }
         function = functions.get(task.name)
         if function is None:
-            await self._task(
+            await self._propose_command(
                 fail=pb.TaskFailRequest(**attempt, error=f"unknown built-in job {task.name!r}", is_final=True)
             )
             return
@@ -150,15 +153,15 @@ class MemberJobs:
             text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
             if is_backup:  # take no more, so that the retry goes to another member
-                await self._task(work=pb.TaskWorkRequest(worker=self._lease, capacity=0))
+                await self._propose_command(work=pb.TaskWorkRequest(worker=self._lease, capacity=0))
                 self._has_failed = True
-                self._lease = 0
-            await self._task(fail=pb.TaskFailRequest(**attempt, error=text))
+                self._lease = _NO_LEASE
+            await self._propose_command(fail=pb.TaskFailRequest(**attempt, error=text))
         else:
             if is_backup:
                 self._has_failed = False
             raw = json.dumps({"member": self._server.config.name, **result}).encode()
-            await self._task(complete=pb.TaskCompleteRequest(**attempt, result=raw))
+            await self._propose_command(complete=pb.TaskCompleteRequest(**attempt, result=raw))
 
     # Jobs
 

@@ -43,6 +43,7 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
 
 
 def _drop_traces(command: TaskCommand) -> None:
+    """Remove the trace context from the command's tasks, since the feature level cannot store it."""
     tasks = [*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]
     for task in with_handlers(tasks):
         if task.trace_context:  # clearing a field of an absent schedule would make the command set one
@@ -52,12 +53,15 @@ def _drop_traces(command: TaskCommand) -> None:
 
 @cache
 def warn_of_dropped_traces() -> None:
-    """Warn once in the life of the process. A refusal would let tracing make a task fail."""
+    """Warn once per process, thanks to the cache. Such tasks are not refused, since tracing must not fail a task."""
     structlog.get_logger(__name__).warning("tasks lose their trace context until `kvctl feature-level --raise`")
 
 
 def _check_name_is_free(store: MvccStore, schedule: TaskSchedule, who: Identity) -> None:
-    """Below LEVEL_TASK_INDEX, apply would take this for an attempt to replace another team's schedule."""
+    """Raise a helpful error if the schedule's name is taken in a queue that the user may not change.
+
+    Below LEVEL_TASK_INDEX, apply would just deny the request, as an attempt to replace the other schedule.
+    """
     old = read_schedule(TaskRows(store), schedule.name)
     if old is None:
         return

@@ -1,4 +1,8 @@
-"""The list of schedules. Those of queues that the caller may not see are left out."""
+"""The list of schedules. Those of queues that the caller may not see are left out.
+
+Schedules of different queues may have the same name. All but the first are stored under that name plus their queue
+(`stored_name`), so they sort together. `given_name` returns the name without the queue.
+"""
 
 import sys
 from typing import Final
@@ -38,6 +42,7 @@ async def visible_schedules(
 
             # A name is the cursor, so a page must have all schedules with that name.
             if page and page[-1].name == schedule.name:
+                # The name is ambiguous, so give both schedules a name that also identifies their queue.
                 for namesake in (page[-1], schedule):
                     namesake.qualified_name = qualified(namesake.task.queue, namesake.name)
             elif size >= PAGE_BYTES:
@@ -49,4 +54,5 @@ async def visible_schedules(
 
 
 def _is_requested(request: TaskSchedulesRequest, schedule: TaskSchedule) -> bool:
+    """Whether a schedule passes the request's filters. An empty filter matches every schedule."""
     return request.name in ("", schedule.name) and request.owner in ("", schedule.owner)

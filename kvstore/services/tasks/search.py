@@ -1,4 +1,14 @@
-"""Reads the index of tasks (state/tasks/ledger/index.py) as it was at one moment."""
+"""Reads the index of tasks (state/tasks/ledger/index.py) as it was at one moment.
+
+A row of the index has only a key:
+
+    STATE SELECTION QUEUE 0x00   INVERTED_TIME ID
+    '------ the series ------'   '-- position --'
+
+A *selection* is a filter, such as all tasks or those with one name. Within a series, the newest task comes first, so a
+list is a merge of several series by position. Tasks that may be pruned are stored under their state plus PRUNABLE.
+Running tasks have no rows, and are taken from the ledger in memory.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -12,10 +22,22 @@ from kvstore.server.replica import Replica
 from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.timer_rows import NEVER
 
-_STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, DONE + index.PRUNABLE, CANCELLED + index.PRUNABLE)
+_STORED_STATES: Final = (
+    WAITING,
+    DELAYED,
+    DONE,
+    FAILED,
+    CANCELLED,
+    BLOCKED,
+    DONE + index.PRUNABLE,
+    CANCELLED + index.PRUNABLE,
+)
 _QUEUE_AT: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - 1  # where a row's queue begins
 _ANY_STATE: Final = 0
-_AHEAD: Final = 32  # rows of a series that are read with one seek
+_ANY_QUEUE: Final = ""
+_UNKNOWN_COUNT: Final = NEVER  # more rows than any series has
+_NO_SERIES: Final = b""  # in place of the series of a running task
+_READ_AHEAD: Final = 32  # rows of a series that are read with one seek
 END: Final = b"\xff"  # sorts after every position
 
 
@@ -28,7 +50,7 @@ class Search:
         self._view = replica.store.view()
         self._queue = queue
         self._budget = self._view.budget()
-        self._states = [stored for stored in _STORED if state in (_ANY_STATE, stored % index.PRUNABLE)]
+        self._states = [stored for stored in _STORED_STATES if state in (_ANY_STATE, stored % index.PRUNABLE)]
         self._running = list(ledger.held.values()) if state in (_ANY_STATE, RUNNING) else []
 
         # A queue that has drained leaves many deleted rows behind. Its counts tell when to stop looking for rows.
@@ -44,25 +66,25 @@ class Search:
     def close(self) -> None:
         self._view.close()
 
-    def _first(self, low: bytes, high: bytes) -> bytes | None:
+    def _first_row(self, low: bytes, high: bytes) -> bytes | None:
         return self._view.scan(low, high).first()
 
-    def _next_rows(self, low: bytes, high: bytes, left: int) -> list[bytes]:
-        """Return some of the rows from `low` on, of which there are at most `left`, in reverse order."""
-        if not left:
+    def _next_rows(self, low: bytes, high: bytes, rows_left: int) -> list[bytes]:
+        """Read ahead in a series that has at most `rows_left` more rows. They are returned in reverse, for `pop`."""
+        if not rows_left:
             return []
-        if left > 1:
-            rows = self._view.scan(low, high).keys(min(left - 1, _AHEAD))
+        if rows_left > 1:
+            rows = self._view.scan(low, high).keys(min(rows_left - 1, _READ_AHEAD))
             return rows[::-1]
-        row = self._first(low, high)
+        row = self._first_row(low, high)
         return [] if row is None else [row]
 
     def stored_series(self, head: bytes) -> Iterator[tuple[bytes, str, bytes]]:
         """Yield each series whose rows begin with `head`: its prefix, its queue, and its newest position."""
         low = schema.TASK + head
         high = schema.after(schema.TASK + head)
-        while (row := self._first(low, high)) is not None:
-            separator = row.index(0, _QUEUE_AT)
+        while (row := self._first_row(low, high)) is not None:
+            separator = row.index(b"\0", _QUEUE_AT)
             queue = row[_QUEUE_AT:separator].decode()
             yield row[: separator + 1], queue, row[separator + 1 :]
             low = row[:separator] + b"\x01"  # skips the rest of the series
@@ -73,16 +95,16 @@ class Search:
             if state in self._counts:
                 for queue, count in self._counts[state].items():
                     yield schema.TASK + index.series(state, selected, queue), queue, count
-            elif self._queue:
-                yield schema.TASK + index.series(state, selected, self._queue), self._queue, NEVER
+            elif self._queue != _ANY_QUEUE:
+                yield schema.TASK + index.series(state, selected, self._queue), self._queue, _UNKNOWN_COUNT
             else:
                 for series, queue, _ in self.stored_series(index.state_rows(state) + selected):
-                    yield series, queue, NEVER
+                    yield series, queue, _UNKNOWN_COUNT
 
     async def _running_positions(self, selected: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
         positions = []
         for delivery in self._running:
-            is_selected = self._queue in ("", delivery.queue) and selected in index.selections(delivery.listing)
+            is_selected = self._queue in (_ANY_QUEUE, delivery.queue) and selected in index.selections(delivery.listing)
             if is_selected and may_read(delivery.queue):
                 positions.append(index.position(delivery.listing, delivery.item))
             await self._budget.pause_if_spent()
@@ -94,10 +116,10 @@ class Search:
         """Yield the positions in [low, high) of a selection's tasks. It costs at least a seek for each series."""
         # The heap has (next position, prefix, most rows left) for each series. A running task is a series of one.
         running = await self._running_positions(selected, may_read)
-        heap = [(position, b"", 1) for position in running if low <= position < high]
+        heap = [(position, _NO_SERIES, 1) for position in running if low <= position < high]
         for series, queue, count in self._series(selected):
             if may_read(queue):
-                row = self._first(series + low, series + high)
+                row = self._first_row(series + low, series + high)
                 if row is not None:
                     heap.append((row.removeprefix(series), series, count))
             await self._budget.pause_if_spent()
@@ -135,7 +157,7 @@ def id_at(position: bytes) -> str:
 
 
 @asynccontextmanager
-async def search(replica: Replica, queue: str = "", state: int = _ANY_STATE) -> AsyncIterator[Search]:
+async def search(replica: Replica, queue: str = _ANY_QUEUE, state: int = _ANY_STATE) -> AsyncIterator[Search]:
     """Begin a search between two write groups, when the ledger in memory agrees with the store."""
     begun: asyncio.Future[Search] = asyncio.get_running_loop().create_future()
 

@@ -63,7 +63,7 @@ WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current st
 TICK_SECONDS: Final = 0.5
 
 
-_ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
+_FINISHED_STATES: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
 
 class Waiter(NamedTuple):
@@ -83,7 +83,7 @@ class TaskService:
         self._lists = Lists(server)
         self._background = background
         server.tasks.on_events.append(self._on_events)
-        server.store.on_swap.append(self._swapped)
+        server.store.on_swap.append(self._on_snapshot_installed)
 
     def register(self, rpc: RpcServer) -> None:
         max_ops = self._server.config.max_txn_ops
@@ -98,8 +98,8 @@ class TaskService:
             ("set_schedule", pb.TaskSetScheduleRequest, self._check_schedule),
             ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
         ):
-            method = "".join([part.title() for part in name.split("_")])
-            handler = partial(self._change, name, message.FromString, validate)
+            method = "".join([part.title() for part in name.split("_")])  # "set_queue" becomes "SetQueue"
+            handler = partial(self._handle_changes, name, message.FromString, validate)
             rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
 
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
@@ -120,6 +120,7 @@ class TaskService:
             check_name("the name of an app", request.owner)
 
         rows = TaskRows(self._server.store)
+        # Find the schedule that this one replaces. If its name was taken, it is stored under its name and queue.
         stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
         if stored is None:
             stored = read_schedule(rows, schedule.name)
@@ -128,13 +129,13 @@ class TaskService:
             stored = None  # it may be another team's
 
         now = self._server.log_time()
-        offset = read_offset(self._server.store)
+        offset = read_offset(self._server.store)  # how far the log's time is ahead of the cluster's
         schedule.next_ms = first_time(schedule, stored, now // MILLISECOND, offset // MILLISECOND)
 
-    def _change(
+    def _handle_changes(
         self, name: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
     ) -> None:
-        """Handle requests that go into the log."""
+        """Propose requests, once the cluster supports tasks. `name` is the type of request, such as "submit"."""
         if self._server.features.has_level:
             self._propose(name, parse, validate, calls)
             return
@@ -144,6 +145,7 @@ class TaskService:
     def _propose(
         self, name: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
     ) -> None:
+        """Validate the calls, check the storage quota and the cost of their txns, and propose those that pass."""
         valid = parsed(calls, parse, validate)
         fitting = admit(self._server, valid, partial(_commands, name))
         admitted = [(call, request) for call, request in fitting if self._admit(name, call, request)]
@@ -154,7 +156,7 @@ class TaskService:
         txns = txns_of(request)
         if not txns:
             return True
-        is_costly = any(check_txn(txn, None) for txn in txns)
+        is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
         return self._writes.admit(call, txns, is_costly, partial(self._propose_admitted, name, [(call, request)]))
 
     def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
@@ -225,13 +227,15 @@ class TaskService:
         await self._server.linearizable()
         login = Login(self._server.auth, call)
         if not request.is_exact:
-            request.id = id_to_read(self._server.store, login.identity(), request.id, request.HasField("is_exact"))
+            # Look the id up in the user's queues. An explicit `is_exact=False` asks to refuse several matches.
+            must_be_unique = request.HasField("is_exact")
+            request.id = id_to_read(self._server.store, login.identity(), request.id, must_be_unique)
         status = read_status(self._server.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
         self._check_get(login.identity(), status)
 
-        if status.state in _ENDED or not request.wait:
+        if status.state in _FINISHED_STATES or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
         elif self._waiter_count >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
@@ -246,6 +250,7 @@ class TaskService:
         rows = TaskRows(store)
         request.id = id_to_read(store, self._server.auth.identify(call), request.id)
         head = read_head(rows, request.id)
+        # The task is read only to tell a missing task from a missing journal, or to check permissions.
         if head is None or store.auth.enabled:
             queue = queue_of(rows, request.id)
             if queue is None:
@@ -283,7 +288,7 @@ class TaskService:
         offset_ms = read_offset(store) // MILLISECOND
         for schedule in schedules:
             if schedule.next_ms:
-                schedule.next_ms -= offset_ms
+                schedule.next_ms -= offset_ms  # from the log's time to the cluster's
         self.reply(call, pb.TaskSchedulesResponse(schedules=schedules, more=more))
 
     async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
@@ -299,7 +304,7 @@ class TaskService:
 
         names = set(ledger.queues)
         if request.with_finished:
-            names.update(ledger.usage.stored)
+            names.update(ledger.usage.stored)  # includes the queues that have only finished tasks
         if request.names:
             names.intersection_update(request.names)
         visible = [name for name in sorted(names) if refuse_queue(table, who, name) is None]
@@ -336,14 +341,14 @@ class TaskService:
             else:
                 call.reply(response)
 
-    def _swapped(self) -> None:
+    def _on_snapshot_installed(self) -> None:
         """After a snapshot has replaced the state, respond to the calls whose tasks have finished in it.
 
         Installing a snapshot produces no task events.
         """
         for id_ in list(self._waiting):
             status = read_status(self._server.store, id_)
-            if status is None or status.state in _ENDED:
+            if status is None or status.state in _FINISHED_STATES:
                 self._respond_to(self._take_waiters(id_), status)
 
     async def run(self) -> None:
@@ -393,7 +398,7 @@ def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
         paused=queue.row.paused,
         concurrency=queue.row.concurrency,
         rate=queue.row.rate,
-        waiting=queue.row.waiting + queue.row.behind,
+        waiting=queue.row.waiting + queue.row.behind,  # `behind` an earlier task with their ordering key
         delayed=queue.row.delayed,
         running=queue.running,
         dead=queue.row.dead,

@@ -1,6 +1,8 @@
 """Admits task requests against the storage quota.
 
-Only the keys that a request writes can raise NOSPACE, because server/space/reserve.py refuses the rest before that.
+Only the keys that a request writes can raise the NOSPACE alarm. Tasks cannot, because server/space/reserve.py refuses
+them before the store is full.
+
 
 During the alarm, everything that adds work is refused: new tasks, follow-up tasks, writes and larger schedules. A
 task's result is never refused, so that workers can empty the queues of a full cluster, but it counts towards the quota
@@ -27,7 +29,7 @@ def admit(
     server: KvServer, calls: list[tuple[Call, Any]], commands: Callable[[Any], list[TaskCommand]]
 ) -> list[tuple[Call, Any]]:
     """Return the calls that fit, and refuse the others. `commands` returns what a request puts into the log."""
-    if not (server.alarms.active or server.quota.tight):
+    if not (server.alarms.active or server.quota.tight):  # `tight`: the store is close to its quota
         return calls
 
     if server.quota.has_alarm:
@@ -40,14 +42,14 @@ def admit(
         return admitted
 
     def cost_of_keys(request: Any) -> int:
-        return sum([key_cost(txn_of(command)) for command in commands(request) if _cost(server, command)])
+        return sum([key_cost(txn_of(command)) for command in commands(request) if _added_bytes(server, command)])
 
     return server.quota.admit(calls, cost_of_keys) if server.quota.tight else calls
 
 
 def _passes_alarm(server: KvServer, call: Call, commands: list[TaskCommand]) -> bool:
     """Whether a call may be proposed during a NOSPACE alarm."""
-    cost = sum([_cost(server, command) for command in commands])
+    cost = sum([_added_bytes(server, command) for command in commands])
     if not cost:
         return True
     # A call with an idempotency key may be a retry of a successful write, so leave the decision to apply. That is safe
@@ -55,7 +57,8 @@ def _passes_alarm(server: KvServer, call: Call, commands: list[TaskCommand]) -> 
     return bool(call.text(IDEMPOTENCY_KEY)) and all(map(task_cost, commands))
 
 
-def _cost(server: KvServer, command: TaskCommand) -> int:
+def _added_bytes(server: KvServer, command: TaskCommand) -> int:
+    """Return the space that a command needs. Unlike apply's `task_cost`, this counts schedules and follow-up tasks."""
     if command.HasField("set_schedule"):
         return schedule_growth(server.store, command.set_schedule.schedule)
     cost = task_cost(command)

@@ -1,6 +1,7 @@
 """The text filter of a list of tasks, which matches at the boundaries of words.
 
-The text 1042 finds 1042.5, but not 10420. A deletion takes only *whole* matches, and so takes neither of them.
+The text 1042 finds 1042.5, but not 10420. A *whole* match is stricter, and finds neither of the two.
+Deleting tasks by a text uses whole matches.
 """
 
 import json
@@ -14,18 +15,19 @@ from kvstore.common.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
 
 # The scripts in which no space ends a word: Thai, Lao, Burmese, Khmer, Japanese, Chinese and Korean.
-_MARKED: Final = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # the first four, whose vowel marks \w does not match
-_UNSPACED: Final = rf"{_MARKED}\u3005-\u9fff\uac00-\ud7af\uff66-\uff9f\U00020000-\U0003ffff"
+_SCRIPTS_WITH_MARKS: Final = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # the first four; \w misses their vowel marks
+_UNSPACED: Final = rf"{_SCRIPTS_WITH_MARKS}\u3005-\u9fff\uac00-\ud7af\uff66-\uff9f\U00020000-\U0003ffff"
 _LETTER: Final = rf"[^\W_{_UNSPACED}]"  # a letter or digit of a script with spaces
-_ANY_LETTER: Final = rf"[^\W_]|[{_MARKED}]"  # a letter or digit of any script
-_EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
+_ANY_LETTER: Final = rf"[^\W_]|[{_SCRIPTS_WITH_MARKS}]"  # a letter or digit of any script
+_EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")  # such as ann@example.com
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
-_ESCAPE: Final = re.compile(r"\\(?:u....|.)")  # in JSON
+_ESCAPE: Final = re.compile(r"\\(?:u....|.)")  # an escape sequence of JSON, such as \n or \u00e9
 
 
 def contains(task: Task, continued: bytes, text: str, *, whole: bool = False) -> bool:
     """Whether the text is in the id, in the arguments, or in those with which a run has continued as new.
 
+    continued: the encoded arguments with which a workflow run has last restarted itself, or b"".
     whole: ignore a match that may be a part of a longer number, email address, or word of a script without spaces.
     """
     if text == task.id or _has_words(asked_id(task.id), text, whole):
@@ -38,7 +40,8 @@ def _has_argument(payload: bytes, text: str, whole: bool) -> bool:
         return False
     arguments = call_arguments(payload)
     if arguments is not None:
-        with suppress(RecursionError):
+        with suppress(RecursionError):  # arguments that are nested too deeply are searched as plain text
+            # Encode the arguments again, so that a letter that the client has escaped is searched as that letter.
             searched = _plain_json(arguments)
             escaped_text = _plain_json(text)[1:-1]  # without the quotes
             return _has_words(searched, text, whole) or _has_words(searched, escaped_text, whole)
@@ -86,9 +89,9 @@ def _start_boundary(text: str, whole: bool) -> str:
         boundary = f"(?<!{_ANY_LETTER})"
 
     if whole and text[0].isdigit():
-        boundary += r"(?<!\d\.)(?<![\[,:]-)"  # a fraction, or a negative number in JSON
+        boundary += r"(?<!\d\.)(?<![\[,:]-)"  # 5 must not match in 1.5, or in the JSON [-5]
     if whole and _EMAIL.fullmatch(text):
-        boundary += r"(?<![._+-])(?<!\w')"  # a longer local part
+        boundary += r"(?<![._+-])(?<!\w')"  # neil@x.org must not match in a.neil@x.org or o'neil@x.org
     return boundary
 
 
@@ -101,9 +104,9 @@ def _end_boundary(text: str, whole: bool) -> str:
         boundary = f"(?!{_ANY_LETTER})"
 
     if whole and text[-1].isdigit():
-        boundary += r"(?!\.\d)"  # a fraction
+        boundary += r"(?!\.\d)"  # 1 must not match in 1.5
     if whole and _EMAIL.fullmatch(text):
-        boundary += rf"(?![.-]{_LETTER})"  # a longer domain
+        boundary += rf"(?![.-]{_LETTER})"  # ann@x.co must not match in ann@x.co.uk
     return boundary
 
 

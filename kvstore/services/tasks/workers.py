@@ -4,6 +4,8 @@ A worker may connect to any member and reconnect to another one, which sends it 
 without a stream is assigned nothing new, and when its lease expires, its tasks are assigned to other workers.
 
 Each task is checked against the stream's user when it is sent, and the whole stream whenever users or roles change.
+
+An attempt is a Delivery of the ledger: `item` is its task's id, `number` its fencing token, and `holder` its worker.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
-from kvstore.state.tasks.admission.permissions import refuse_task, refuse_work_isolated
+from kvstore.state.tasks.admission.permissions import refuse_taking_tasks_isolated, refuse_task
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
@@ -53,7 +55,7 @@ class Workers:
         server.auth.on_change.append(self._check_again)
         server.tasks.on_assigned.append(self._on_assigned)
         server.tasks.on_events.append(self._on_events)
-        server.store.on_swap.append(self._swapped)
+        server.store.on_swap.append(self._on_snapshot_installed)
 
     def open(self, stream: Stream) -> "WorkerStream":
         return WorkerStream(self, self._server, stream)
@@ -85,7 +87,7 @@ class Workers:
             if worker in self._streams:
                 self._streams[worker].cancel([token])
 
-    def _swapped(self) -> None:
+    def _on_snapshot_installed(self) -> None:
         """Close all streams after a snapshot has replaced the state, so that workers reconnect and get their tasks."""
         for stream in list(self._streams.values()):
             stream.stream.close()
@@ -108,9 +110,9 @@ class WorkerStream:
         self.stream = stream
         self._workers = workers
         self._server = server
-        self._number = secrets.randbits(64)
+        self._stream_id = secrets.randbits(64)
         self._login = Login(server.auth, stream)
-        self._worker = 0
+        self._worker = 0  # the worker's lease id; 0 until its first registration
 
         self._registration = pb.TaskWorkRequest()  # the worker's last registration
         self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
@@ -121,12 +123,12 @@ class WorkerStream:
 
         # Attempts are identified by their fencing tokens.
         self._unsent: deque[int] = deque()  # held back until the worker has read the earlier attempts
-        self._proposing: set[int] = set()  # their start or their stall is being proposed
-        self._beats: dict[int, float] = {}  # the time of each attempt's last heartbeat
+        self._proposing: set[int] = set()  # their start, or the stop of their timeout, is being proposed
+        self._last_heartbeats: dict[int, float] = {}  # the time of each attempt's last heartbeat
         self._progress: dict[int, str] = {}  # progress reports that are not in the log yet
-        self._progress_at = 0.0
+        self._progress_proposed_at = 0.0
 
-        self._groups: set[str] = set()  # the worker's queues that belonged to a subscription at the last check
+        self._subscription_queues: set[str] = set()  # among the worker's queues, as of the last check
         self._is_paused: bool | None = None  # the pause state last sent to an ordered subscriber, or None
 
     @property
@@ -143,7 +145,7 @@ class WorkerStream:
                 self._close(MALFORMED_MESSAGE)
                 return
             if request.beats:
-                self._beat(request.beats)
+                self._record_heartbeats(request.beats)
             if request.stalled and self._server.store.feature_level >= levels.TRANSACTIONS:
                 self._stop_run_timeouts(request.stalled[:CAPACITY_MAX])
             if not request.is_beat:
@@ -178,28 +180,32 @@ class WorkerStream:
             self._send(pb.TaskWorkResponse(started=started))
 
     def _stop_run_timeouts(self, tokens: list[int]) -> None:
+        """Propose to stop the run timeouts (`at`) of attempts that are stalled, because they wait for the cluster."""
         attempts = self._held_by_token()
-        timed = {token for token in tokens if token in attempts and attempts[token].at}
-        timed -= self._proposing
-        if timed:
-            self._proposing |= timed
-            command = pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, stalled=sorted(timed), is_beat=True))
-            propose_as_member(self._server, command, lambda _: self._proposing.difference_update(timed))
+        with_timeout = {token for token in tokens if token in attempts and attempts[token].at}
+        with_timeout -= self._proposing
+        if with_timeout:
+            self._proposing |= with_timeout
+            command = pb.TaskCommand(
+                work=pb.TaskWorkRequest(worker=self._worker, stalled=sorted(with_timeout), is_beat=True)
+            )
+            propose_as_member(self._server, command, lambda _: self._proposing.difference_update(with_timeout))
 
-    def _beat(self, beats: Sequence[pb.TaskBeat]) -> None:
+    def _record_heartbeats(self, beats: Sequence[pb.TaskBeat]) -> None:
+        """Note the heartbeats and their progress reports, and cancel those attempts that have ended."""
         now = asyncio.get_running_loop().time()
         attempts = self._held_by_token()
         for beat in beats:
             if beat.token not in attempts:
                 continue
-            self._beats[beat.token] = now
+            self._last_heartbeats[beat.token] = now
             if beat.progress:
                 self._progress[beat.token] = shorten(beat.progress, PROGRESS_LENGTH_MAX)
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:
         """Tell the worker to cancel attempts that have ended, in case it was disconnected when they ended."""
-        holder = self._workers.cleanup.holder(self._worker, self._number)
+        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
         # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
         if holder is not None and self._is_active:
             self.cancel([token for token in tokens if token not in holder.held])
@@ -216,15 +222,18 @@ class WorkerStream:
         if not self._worker and not request.queues:
             request.queues.append(DEFAULT_QUEUE)
         self._worker = request.worker
+        # Only the registration itself goes into the log. The client must not set the fields that members set.
         request.DiscardUnknownFields()
         request.ClearField("beats")
         request.ClearField("starting")
         request.ClearField("stalled")
-        request.stream = self._number
+        request.stream = self._stream_id
         request.is_closed = False
         request.is_gone = False
         self._registration = request
-        self._server.features.when_enabled(TASKS, lambda: self._propose_registration(request), self._registered)
+        self._server.features.when_enabled(
+            TASKS, lambda: self._propose_registration(request), self._on_registration_result
+        )
 
     def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
         """Whether one of the worker's queues limits its rate or concurrency.
@@ -245,18 +254,21 @@ class WorkerStream:
         command.work.ClearField("prefetch")
         self._is_limited = self._has_limited_queue(request)
         if self._is_limited and request.prefetch < request.capacity:
-            command.work.capacity -= request.prefetch
+            command.work.capacity -= request.prefetch  # the capacity includes the tasks to prefetch
 
         try:
             who = self._login.identity()
             check_early(self._server.store, self._server.tasks.ledger, command, who)
         except KvError as error:
-            self._registered(error)
+            self._on_registration_result(error)
             return
         self._is_proposed = True
-        self._server.propose([Proposal(Op.TASK, command.SerializeToString(), self._registered, who.user, who.revision)])
+        self._server.propose(
+            [Proposal(Op.TASK, command.SerializeToString(), self._on_registration_result, who.user, who.revision)]
+        )
 
-    def _registered(self, result: Result) -> None:
+    def _on_registration_result(self, result: Result) -> None:
+        """Close the stream after an error. After the first success, send the worker its current attempts."""
         if isinstance(result, KvError):
             self._close(result)
             return
@@ -277,13 +289,13 @@ class WorkerStream:
 
     def _lacks_group(self) -> bool:
         """Whether the worker has registered for a consumer group that does not exist."""
-        holder = self._workers.cleanup.holder(self._worker, self._number)
+        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
         if holder is None:
             return False
-        return any(is_subscription(queue) and queue not in self._groups for queue in holder.queues)
+        return any(is_subscription(queue) and queue not in self._subscription_queues for queue in holder.queues)
 
     def _held_by_token(self) -> dict[int, Delivery]:
-        holder = self._workers.cleanup.holder(self._worker, self._number)
+        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
         return {} if holder is None else holder.held
 
     # Permissions
@@ -301,13 +313,13 @@ class WorkerStream:
             is_user_deleted = bool(self._login.user) and self._login.user not in table.users
             self._close(LOGGED_OUT, is_denied=is_user_deleted)
             return
-        holder = self._workers.cleanup.holder(self._worker, self._number)
-        if holder is not None and refuse_work_isolated(table, holder.all_queues, who, ledger) is not None:
+        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
+        if holder is not None and refuse_taking_tasks_isolated(table, holder.all_queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)
 
-    def _may_have(self, who: Identity, delivery: Delivery) -> bool:
+    def _may_receive(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
-        if refuse_work_isolated(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
+        if refuse_taking_tasks_isolated(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
         task = read_options(TaskRows(store), delivery.item)
@@ -333,12 +345,12 @@ class WorkerStream:
 
     def _send_some(self, encoder: AttemptEncoder) -> None:
         store = self._server.store
-        holder = self._workers.cleanup.holder(self._worker, self._number)
+        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
         attempts = {} if holder is None else holder.held
         who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
         queues = () if holder is None else holder.queues
         ledger = self._server.tasks.ledger
-        if store.auth.enabled and refuse_work_isolated(store.auth, queues, who, ledger) is not None:
+        if store.auth.enabled and refuse_taking_tasks_isolated(store.auth, queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
             return
 
@@ -349,7 +361,7 @@ class WorkerStream:
             delivery = attempts.get(self._unsent.popleft())
             if delivery is None:
                 continue
-            if store.auth.enabled and not self._may_have(who, delivery):
+            if store.auth.enabled and not self._may_receive(who, delivery):
                 self._close(PERMISSION_DENIED, is_denied=True)
                 return
             attempt = encoder.encode(delivery)
@@ -371,12 +383,12 @@ class WorkerStream:
 
         Older clients would mistake a NOT_FOUND error for an expired lease, so a normal response is sent instead.
         """
-        holder = self._workers.cleanup.holder(self._worker, self._number)
+        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
         sources = self._server.tasks.ledger.sources
-        if not (sources or self._groups):
+        if not (sources or self._subscription_queues):
             return
-        before = self._groups
-        self._groups = set() if holder is None else sources.keys() & holder.queues
+        before = self._subscription_queues
+        self._subscription_queues = set() if holder is None else sources.keys() & holder.queues
         if any(queue not in sources for queue in before):
             self._send(pb.TaskWorkResponse(is_deleted=True))
 
@@ -386,12 +398,13 @@ class WorkerStream:
         The cluster cannot simply stop sending, because such a subscriber reads the history itself.
         """
         ledger = self._server.tasks.ledger
-        for name in self._groups:
+        for name in self._subscription_queues:
             if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
                 self._is_paused = ledger.queues[name].row.paused
                 self._send(pb.TaskWorkResponse(is_paused=self._is_paused))
 
     def _send(self, response: pb.TaskWorkResponse) -> None:
+        """Send a response, unless it is empty. Close the stream instead if the worker has too much unread data."""
         if self.stream.queued_bytes > QUEUED_BYTES_MAX:
             self._close(TOO_MANY_REQUESTS)
         elif encoded := response.SerializeToString():
@@ -402,30 +415,31 @@ class WorkerStream:
     def tick(self, now: float) -> None:
         """Fail the attempts whose heartbeats have timed out, and propose the progress of the other attempts."""
         self.check_again()  # a subscription's key range may have changed, and with it the permissions needed
-        if self._workers.cleanup.holder(self._worker, self._number) is None:
-            self._close(None)  # the worker's lease has expired, or the worker has connected to another member
+        if self._workers.cleanup.holder(self._worker, self._stream_id) is None:
+            self._close(error=None)  # the worker's lease has expired, or the worker has connected to another member
         if self._is_dropped:
             return
         self._report_deleted_groups()
         self._report_pause()
+        # A queue's limit was set or removed, which changes whether the worker may prefetch.
         if self._registration.prefetch and self._is_limited != self._has_limited_queue(self._registration):
             self._propose_registration(self._registration)
 
         attempts = dict(self._held_by_token())
         self._check_heartbeats(attempts, now)
-        if self._progress and now - self._progress_at >= PROGRESS_SECONDS:
-            self._progress_at = now
+        if self._progress and now - self._progress_proposed_at >= PROGRESS_SECONDS:
+            self._progress_proposed_at = now
             self._propose_progress(attempts)
 
     def _check_heartbeats(self, attempts: dict[int, Delivery], now: float) -> None:
-        self._beats = {token: time for token, time in self._beats.items() if token in attempts}
+        self._last_heartbeats = {token: time for token, time in self._last_heartbeats.items() if token in attempts}
         for token, delivery in attempts.items():
             timeout = delivery.task.heartbeat_ms / 1000
             if not timeout or delivery.awaits_start:
                 continue
-            last_beat = self._beats.setdefault(token, now)
+            last_beat = self._last_heartbeats.setdefault(token, now)
             if now - last_beat > timeout:
-                self._beats[token] = now
+                self._last_heartbeats[token] = now  # do not propose this again before another timeout has passed
                 error = f"the attempt sent no heartbeat for {timeout:g} s"
                 self._propose(pb.TaskCommand(fail=pb.TaskFailRequest(id=delivery.item, token=token, error=error)))
                 self.cancel([token])
@@ -479,6 +493,6 @@ class WorkerStream:
         if not self._is_proposed:
             return
         if is_denied:
-            self._workers.cleanup.denied(self._worker, self._number)
+            self._workers.cleanup.denied(self._worker, self._stream_id)
         else:
-            self._workers.cleanup.closed(self._worker, self._number)
+            self._workers.cleanup.closed(self._worker, self._stream_id)

@@ -13,6 +13,16 @@ idle. Such a key is *deferred*: it gets an offset of its own, and its messages n
 A deferred key gets its next batch when it has finished the previous one. It rejoins the group once it has caught up.
 If more keys are stuck than can be deferred, the window grows instead, by the number of messages that wait behind an
 earlier message of their key.
+
+Names:
+
+    source   the subscription's definition; its `place` is the group's offset
+    order    the digest of a message's ordering key
+    Fed      a change in a batch: its key, its `order` and its offset
+    row      the key of an event in the history; rows sort like offsets, so `row_after` serves to compare offsets
+
+A queue counts its messages as `waiting` for a consumer, `running`, `delayed` until a retry, or `behind` an earlier
+message with their key. Its `listeners` are the connected consumers.
 """
 
 import asyncio
@@ -49,8 +59,8 @@ log = structlog.get_logger(__name__)
 
 WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
 FED_MAX: Final = 500  # messages in one log entry
-CROWDED_FED_MAX: Final = 10  # the same in a nearly full store
-CROWDED_WINDOW: Final = 50  # there, how many messages may wait for a retry, or for an earlier one with their key
+CROWDED_FED_MAX: Final = 10  # messages in one log entry while the store is nearly full
+CROWDED_WINDOW: Final = 50  # how many messages may be delayed or behind while the store is nearly full
 DEFERRED_MAX: Final = 64  # maximum deferred keys per group; each queue change rewrites their offsets
 KEY_BYTES_MAX: Final = 1024  # message keys are truncated to this length in tasks, to bound the entry size
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
@@ -84,14 +94,15 @@ class Dispatcher:
         self._ledger = shared.server.tasks.ledger
         self._queue = queue
         self._source = source  # a reference into the ledger, so apply keeps it up to date
-        self._expected = source.id, source.gaps, source.deferrals
+        # A change of the definition, a new gap, and a change of the deferred keys each raise one of these numbers.
+        self._expected_version = source.id, source.gaps, source.deferrals
         self._bounds: Bounds = range_bounds(source.key, source.range_end)
         self._tasks = asyncio.TaskGroup()
         self._proposing = asyncio.Lock()  # the offsets and the deferred keys change only under this lock
-        self._shares: dict[bytes, int] = {}  # for each deferred key, an upper bound on its messages in the queue
+        self._deferred_counts: dict[bytes, int] = {}  # for each deferred key, an upper bound on its queued messages
         self._wake = asyncio.Event()
-        self._polled = 0  # how many messages the full queue had at the last poll
-        self._drained = 0  # how many messages left the queue between the last two polls
+        self._size_at_last_poll = 0  # how many messages the full queue had at the last poll
+        self._drained_per_poll = 0  # how many messages left the queue between the last two polls
         self._polls_to_skip = 0  # before looking for keys to defer again
         self._overflow = 0  # extra window space for messages queued behind another message with the same key
         self._is_over_quota = False
@@ -111,13 +122,13 @@ class Dispatcher:
         async with aclosing(new_spans(self._server.hub, source.key, source.range_end, begin)) as spans:
             async for first, last in spans:
                 if first <= last:
-                    await self._read(first, last)
+                    await self._dispatch_revisions(first, last)
                 # Store the progress, so that the next leader need not read these revisions again.
                 if last - source.place.revision >= PASSED_MAX:
                     async with self._proposing:
                         await self._propose(_end_of(last))
 
-    async def _read(self, first: int, last: int) -> None:
+    async def _dispatch_revisions(self, first: int, last: int) -> None:
         """Propose the changes of these revisions that the subscription wants."""
         # Starting at revision 1 means starting at the oldest retained event, which is requested with revision 0.
         begin = schema.event_from(first if first > 1 else 0)
@@ -125,7 +136,7 @@ class Dispatcher:
         # With few dispatchers, read without yielding first, so that the messages make it into the next log entry.
         is_urgent = self._shared.count <= READS_MAX
         while begin < end:
-            changes, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
+            changes, begin = await self._read_batch(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
             is_urgent = False
             while changes:
                 await self._wait_for_room()
@@ -141,17 +152,17 @@ class Dispatcher:
         room = max(min(self._room(), self._batch_size()), 1)
 
         batch: list[Fed] = []
-        count = 0
+        passed = 0
         for change in changes:
             if change.order not in deferred:
                 if len(batch) == room:
                     break
                 batch.append(change)
-            count += 1
-        await self._propose(changes[count - 1].place, batch)
-        return count
+            passed += 1
+        await self._propose(changes[passed - 1].place, batch)
+        return passed
 
-    async def _find(
+    async def _read_batch(
         self, bounds: Bounds, after: Place, begin: bytes, end: bytes, *, is_urgent: bool = False
     ) -> tuple[list[Fed], bytes]:
         """Read one batch of events. Return the wanted changes, without values, and the row to continue at."""
@@ -173,13 +184,16 @@ class Dispatcher:
         keyed = [(row, event_key(event)) for row, event in events if is_of_kind(kind, event)]
         # The messages of a topic share few keys, so each key is matched and encoded once.
         keys = {key for _, key in keyed}
-        encoded = {key: _fed(self._queue, key) for key in keys if is_wanted(pattern, key)}
-        return [_placed(encoded[key], row) for row, key in keyed if key in encoded]
+        encoded = {key: _encode_change(self._queue, key) for key in keys if is_wanted(pattern, key)}
+        return [_change_at(encoded[key], row) for row, key in keyed if key in encoded]
 
     async def _propose(
         self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
     ) -> None:
-        """Propose changes and the group's new offset. After a KvError, the proposal may still be applied."""
+        """Propose changes and the group's new offset. After a KvError, the proposal may still be applied.
+
+        `deferred` replaces the list of deferred keys. None leaves the list as it is.
+        """
         source = self._source
         self._check_unchanged()
         feed = TasksFeed(
@@ -193,13 +207,13 @@ class Dispatcher:
         )
         await self._server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
 
-        _, gaps, _ = self._expected
+        _, gaps, _ = self._expected_version
         deferrals = feed.deferrals if deferred is None else feed.deferrals + 1
-        self._expected = feed.id, gaps, deferrals
+        self._expected_version = feed.id, gaps, deferrals
 
     def _check_unchanged(self) -> None:
         """Raise KvError if a seek, a gap or an earlier dispatcher's late proposal has changed the subscription."""
-        if self._expected != (self._source.id, self._source.gaps, self._source.deferrals):
+        if self._expected_version != (self._source.id, self._source.gaps, self._source.deferrals):
             raise OFFSET_ADVANCED.fresh()
 
     # The window
@@ -208,33 +222,38 @@ class Dispatcher:
         """Return how many more changes the queue can take."""
         if self._is_held_back():
             return 0
-        exempt = sum(self._shares.values())
+        # The messages of deferred keys do not count. In a grown window, neither do those that are blocked.
+        exempt = sum(self._deferred_counts.values())
         if self._overflow:
-            exempt = max(exempt, min(self._overflow, self._behind()))
+            exempt = max(exempt, min(self._overflow, self._blocked_count()))
         return WINDOW + min(exempt, DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
 
-    def _is_crowded(self) -> bool:
-        """Whether the store is nearly full."""
+    def _is_store_nearly_full(self) -> bool:
+        """Whether the store is too full for a batch of the largest size."""
         return self._server.reserve.is_crowded(FED_MAX * (TASK_BYTES + KEY_BYTES_MAX))
 
     def _batch_size(self) -> int:
-        return min(CROWDED_FED_MAX, FED_MAX) if self._is_crowded() else FED_MAX
+        return min(CROWDED_FED_MAX, FED_MAX) if self._is_store_nearly_full() else FED_MAX
 
     def _is_held_back(self) -> bool:
         """Whether messages stay in their topic. A nearly full store queues only what consumers are about to take."""
-        if self._is_crowded() and not self._needs_messages():
+        if self._is_store_nearly_full() and not self._needs_messages():
             return True
         return self._is_stopped_by_quota()
 
     def _needs_messages(self) -> bool:
+        """Whether the group has consumers, no message is ready for them, and few are blocked or delayed."""
         queue = self._ledger.queues.get(self._queue)
         if queue is None or not queue.listeners or queue.row.waiting:
             return False
-        deferred = min(sum(self._shares.values()), queue.row.behind)  # a stuck key must not stop the others
+        deferred = min(sum(self._deferred_counts.values()), queue.row.behind)  # a stuck key must not stop the others
         return queue.row.behind + queue.row.delayed - deferred < CROWDED_WINDOW
 
     def _is_stopped_by_quota(self) -> bool:
-        """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers."""
+        """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers.
+
+        This also logs a warning each time that the dead letters begin to exceed the quota.
+        """
         store = self._server.store
         queue = self._ledger.queues.get(self._queue)
         if not store.quotas.prefixes or queue is None or store.feature_level < schema.LEVEL_TASK_INDEX:
@@ -252,22 +271,24 @@ class Dispatcher:
             )
         return self._is_over_quota
 
-    def _behind(self) -> int:
+    def _blocked_count(self) -> int:
         """Return how many queued messages wait for an earlier message with the same key."""
         queue = self._ledger.queues.get(self._queue)
         return 0 if queue is None else queue.row.behind
 
     async def _wait_for_room(self) -> None:
+        """If the window is full, wait until half of it is free, or until deferring keys or growing it makes room."""
         if self._room() > 0:
             return
-        self._polled = 0
-        self._overflow = min(self._overflow, 2 * self._behind())
+        self._size_at_last_poll = 0  # no poll has seen this full window yet
+        # A grown window shrinks again as its blocked messages finish.
+        self._overflow = min(self._overflow, 2 * self._blocked_count())
         self._shared.full[self._queue] = self
         try:
             while self._room() < WINDOW // 2:
                 self._wake.clear()
                 await self._wake.wait()
-                if self._room() < WINDOW // 2:
+                if self._room() < WINDOW // 2:  # woken by a stall rather than by room
                     await self._defer_busy_keys()
                     self._grow_if_stuck()
                     if self._room() > 0:
@@ -283,19 +304,19 @@ class Dispatcher:
     def wake_if_stalled(self) -> None:
         """Wake the dispatcher if consumers are nearly idle although the window has been full since the last poll."""
         queue = self._ledger.queues.get(self._queue)
-        before = self._polled
-        self._polled = fed(self._ledger, self._queue)
+        previous_size = self._size_at_last_poll
+        self._size_at_last_poll = fed(self._ledger, self._queue)
         self._polls_to_skip = max(self._polls_to_skip - 1, 0)
         if queue is None or not queue.listeners:
             return
         self.wake_if_room()  # a quota may have been raised, or freed by another subscription
-        if not before or self._polls_to_skip:
+        if not previous_size or self._polls_to_skip:
             return
 
-        few_are_ready = queue.row.waiting < _busy_min()
-        many_are_blocked = queue.row.behind >= _busy_min()
+        few_are_ready = queue.row.waiting < _busy_threshold()
+        many_are_blocked = queue.row.behind >= _busy_threshold()
         if few_are_ready and many_are_blocked and not queue.row.paused:
-            self._drained = before - self._polled
+            self._drained_per_poll = previous_size - self._size_at_last_poll
             self._wake.set()
 
     def _grow_if_stuck(self) -> None:
@@ -303,9 +324,10 @@ class Dispatcher:
 
         The extra room doubles each time, so that few rounds are needed.
         """
-        is_stuck = self._polls_to_skip > 0 and self._drained < _busy_min()
+        has_deferred_nothing = self._polls_to_skip > 0  # `_defer_busy_keys` resets the count if it defers a key
+        is_stuck = has_deferred_nothing and self._drained_per_poll < _busy_threshold()
         if is_stuck and self._room() < WINDOW // 2:
-            self._overflow = 2 * self._behind()
+            self._overflow = 2 * self._blocked_count()
             if self._room() > 0:
                 self._polls_to_skip = 0
 
@@ -326,15 +348,15 @@ class Dispatcher:
             messages = queued(store, source.name, store.budget())
             counts = Counter([message.order async for message in messages if message.order])
             deferred = {key.order for key in source.deferred}
-            threshold = max(self._drained, _busy_min())
+            threshold = max(self._drained_per_poll, _busy_threshold())
             busy = [order for order, count in counts.most_common() if count >= threshold and order not in deferred]
-            del busy[DEFERRED_MAX - len(deferred) :]
+            del busy[DEFERRED_MAX - len(deferred) :]  # keep the busiest keys that still fit
 
             if busy:
                 added = [DeferredKey(order=order, place=source.place) for order in busy]
                 await self._propose(source.place, deferred=[*source.deferred, *added])
                 self._polls_to_skip = 0
-            self._shares = {key.order: counts[key.order] for key in source.deferred}
+            self._deferred_counts = {key.order: counts[key.order] for key in source.deferred}
         for order in busy:
             self._tasks.create_task(self._follow_key(order))
 
@@ -348,8 +370,8 @@ class Dispatcher:
                 await asyncio.sleep(QUOTA_POLL_SECONDS)
             async with self._proposing:
                 self._check_unchanged()
-                after = next(key.place for key in source.deferred if key.order == order)
-            messages, reached = await self._find_of_key(order, bounds, after)
+                key_offset = next(key.place for key in source.deferred if key.order == order)
+            messages, searched_until = await self._find_of_key(order, bounds, key_offset)
             if messages:
                 bounds = _narrowed(self._bounds, messages[0].key)
 
@@ -357,19 +379,19 @@ class Dispatcher:
                 # The group's offset may have advanced during the search, so search up to the new offset too. The lock
                 # keeps the offset from moving again.
                 if len(messages) < FED_MAX:
-                    newer, _ = await self._find_of_key(order, bounds, reached)
+                    newer, _ = await self._find_of_key(order, bounds, searched_until)
                     messages += newer
-                is_behind = len(messages) >= self._batch_size()
+                stays_deferred = len(messages) >= self._batch_size()
                 del messages[self._batch_size() :]
 
                 deferred = [key for key in source.deferred if key.order != order]
-                if is_behind:
+                if stays_deferred:
                     deferred.append(DeferredKey(order=order, place=messages[-1].place))
                 await self._propose(source.place, messages, deferred)
-                if not is_behind:
-                    self._shares.pop(order, None)
+                if not stays_deferred:
+                    self._deferred_counts.pop(order, None)
                     return
-                self._shares[order] = len(messages)
+                self._deferred_counts[order] = len(messages)
             self.wake_if_room()
 
     async def _wait_until_finished(self, order: bytes) -> None:
@@ -387,14 +409,14 @@ class Dispatcher:
 
         The search stops at that offset, or once it has found FED_MAX messages.
         """
-        head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
+        group_offset = Place(revision=self._source.place.revision, sub=self._source.place.sub)
         messages: list[Fed] = []
         begin = row_after(after)
-        end = row_after(head)
+        end = row_after(group_offset)
         while begin < end and len(messages) < FED_MAX:
-            changes, begin = await self._find(bounds, after, begin, end)
+            changes, begin = await self._read_batch(bounds, after, begin, end)
             messages += [change for change in changes if change.order == order]
-        return messages, head
+        return messages, group_offset
 
 
 def fed(ledger: Ledger, queue: str) -> int:
@@ -405,7 +427,7 @@ def fed(ledger: Ledger, queue: str) -> int:
     return state.row.waiting + state.row.behind + state.row.delayed + state.running
 
 
-def _busy_min() -> int:
+def _busy_threshold() -> int:
     """Return the minimum number of queued messages at which a key can be deferred."""
     return max(WINDOW // DEFERRED_MAX, 2)
 
@@ -427,7 +449,7 @@ def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
     return max(low, order), end
 
 
-def _fed(queue: str, key: bytes) -> bytes:
+def _encode_change(queue: str, key: bytes) -> bytes:
     """Encode the Fed message that describes a change of this key, without the change's offset."""
     return Fed(key=key[:KEY_BYTES_MAX], order=order_digest(queue, key)).SerializeToString()
 
@@ -440,8 +462,8 @@ def order_digest(queue: str, key: bytes) -> bytes:
     return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest()
 
 
-def _placed(fed: bytes, row: bytes) -> Fed:
-    """Decode the result of `_fed`, and give it the offset of an event's row."""
+def _change_at(fed: bytes, row: bytes) -> Fed:
+    """Decode the result of `_encode_change`, and give it the offset of an event's row."""
     change = Fed.FromString(fed)
     change.place.revision, change.place.sub = schema.split_event(row)
     return change

@@ -75,6 +75,7 @@ class Dispatchers:
     def _on_events(self, events: TaskEvents) -> None:
         if self._dispatchers or self._server.tasks.ledger.sources:
             self._update()
+        # Wake the dispatchers whose full queues have changed, and those that wait for a certain message to finish.
         if self._shared.full:
             for queue in events.queues:
                 if queue in self._shared.full:
@@ -85,15 +86,17 @@ class Dispatchers:
 
     async def _dispatch(self, queue: str, id_: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
-        wait = RETRY_SECONDS
+        retry_seconds = RETRY_SECONDS
         retention = self._server.history.subscriptions
         while True:
             source = self._server.tasks.ledger.sources.get(queue)
+            # A subscription gets a new id with each change, and `_update` then starts another dispatcher.
             if source is None or source.id != id_:
                 return
 
-            before = _progress(source)
+            progress_before = _progress(source)
             try:
+                # If the history has been pruned beyond the offset, move the offset first.
                 if retention.is_behind(source):
                     await retention.catch_up(queue)
                 await Dispatcher(self._shared, queue, source).run()
@@ -103,10 +106,11 @@ class Dispatchers:
             except* Exception:  # this task has no caller that would log the error
                 log.exception("could not dispatch the changes of a subscription", subscription=queue)
 
-            has_advanced = _progress(source) != before
-            wait = RETRY_SECONDS if has_advanced else min(2 * wait, RETRY_SECONDS_MAX)
-            await asyncio.sleep(wait)
+            has_advanced = _progress(source) != progress_before
+            retry_seconds = RETRY_SECONDS if has_advanced else min(2 * retry_seconds, RETRY_SECONDS_MAX)
+            await asyncio.sleep(retry_seconds)
 
 
 def _progress(source: Subscription) -> tuple[bytes, int]:
+    """Return a value that changes whenever the group's offset, or that of one of its deferred keys, advances."""
     return row_after(source.place), source.deferrals

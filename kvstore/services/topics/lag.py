@@ -2,6 +2,9 @@
 
 Counting unread changes means reading the history. A measurement therefore has a time limit, and the next measurement
 continues where the previous one stopped. A count that is unfinished is marked as a lower bound.
+
+Positions in the history are compared as the row keys of events. A consumer group may have *deferred* keys, each with an
+offset of its own that lags behind the group's (dispatch.py).
 """
 
 import asyncio
@@ -50,7 +53,10 @@ class LagMeter:
         self._measuring = asyncio.Lock()
 
     async def measure(self, is_listed: Callable[[str], bool] = bool, limit: int | None = None) -> list[Subscription]:
-        """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers."""
+        """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers.
+
+        `is_listed` filters the names. The default accepts all.
+        """
         store = self._server.store
         ledger = self._server.tasks.ledger
         sources = {source.name: source for source in await unregistered(store, ledger)}
@@ -61,7 +67,7 @@ class LagMeter:
         lagging: list[Subscription] = []
         budget = store.budget()
         for name in sorted(filter(is_listed, sources))[:limit]:
-            subscription = self._copy(sources[name])
+            subscription = self._copy_with_state(sources[name])
             subscriptions.append(subscription)
             if subscription.is_ordered:
                 await self._add_subscribers(subscription)
@@ -73,7 +79,7 @@ class LagMeter:
             await self._add_unread(lagging)
         return subscriptions
 
-    def _copy(self, source: Subscription) -> Subscription:
+    def _copy_with_state(self, source: Subscription) -> Subscription:
         subscription = Subscription()
         ledger = self._server.tasks.ledger
         queue = SUBSCRIPTION_QUEUE + source.name
@@ -86,7 +92,7 @@ class LagMeter:
     async def _add_subscribers(self, subscription: Subscription) -> None:
         locks = await subscribers(self._server.store, subscription.name)
         subscription.queue.workers = len(locks)
-        if locks:
+        if locks:  # the first lock is that of the active subscriber
             text = locks[0].value.decode(errors="replace")[:CONSUMER_LENGTH_MAX]
             subscription.active_consumer = text or f"lease {locks[0].lease:x}"
 
@@ -96,7 +102,7 @@ class LagMeter:
         A consumer group with a short queue has none, since all its messages have been dispatched to that queue.
         """
         if subscription.is_ordered:
-            return bool(subscription.key)
+            return bool(subscription.key)  # without a definition, its keys are unknown
         queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
         return queued > dispatch.WINDOW // 2 or bool(subscription.deferred)
 
@@ -106,10 +112,10 @@ class LagMeter:
         deadline = now() + MEASURE_SECONDS
         budget = self._server.store.budget()
         for subscription in sorted(subscriptions, key=self._last_counted):
-            subscription.has_more_unread = True
+            subscription.has_more_unread = True  # unless the count finishes below
             if now() < deadline:
                 with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
-                    subscription.has_more_unread = not await self._count(subscription, deadline)
+                    subscription.has_more_unread = not await self._continue_count(subscription, deadline)
             if count := self._counts.get(subscription.name):
                 subscription.unread = min(count.unread, UNREAD_MAX)
             await budget.pause_if_spent()
@@ -118,14 +124,14 @@ class LagMeter:
         count = self._counts.get(subscription.name)
         return 0 if count is None else count.time
 
-    async def _count(self, source: Subscription, deadline: float) -> bool:
+    async def _continue_count(self, source: Subscription, deadline: float) -> bool:
         """Continue the count, and return whether it is finished."""
         store = self._server.store
         now = asyncio.get_running_loop().time
         bounds = range_bounds(source.key, source.range_end)
-        head = row_after(source.place)
-        deferred = {key.order: row_after(key.place) for key in source.deferred}
-        count = self._resume_count(source, head, deferred)
+        offset_row = row_after(source.place)
+        deferred_rows = {key.order: row_after(key.place) for key in source.deferred}
+        count = self._resume_count(source, offset_row, deferred_rows)
         count.time = now()
 
         def must_stop() -> bool:
@@ -136,7 +142,7 @@ class LagMeter:
             stop = self._end_of_stride(count.next_row, end)
             async with aclosing(events_of(store, *bounds, count.next_row, stop)) as batches:
                 async for events in batches:
-                    count.unread += _unread_among(events, Records(store), source, head, deferred)
+                    count.unread += _unread_among(events, Records(store), source, offset_row, deferred_rows)
                     last_row, _ = events[-1]
                     count.next_row = last_row + b"\0"
                     if must_stop():
@@ -144,14 +150,15 @@ class LagMeter:
             count.next_row = stop
         return count.next_row >= end and count.unread <= UNREAD_MAX
 
-    def _resume_count(self, source: Subscription, head: bytes, deferred: dict[bytes, bytes]) -> _Count:
+    def _resume_count(self, source: Subscription, offset_row: bytes, deferred_rows: dict[bytes, bytes]) -> _Count:
         """Return the subscription's previous count if it is still valid, or else a new one."""
-        resume_row = max(head, schema.event_from(resume_revision(source, source.place)))
-        first_unread = min([resume_row, *deferred.values()])
+        resume_row = max(offset_row, schema.event_from(resume_revision(source, source.place)))
+        first_unread = min([resume_row, *deferred_rows.values()])
+        # The changes before the horizon have been pruned, and cannot be counted.
         horizon = self._server.store.horizon.highest(*range_bounds(source.key, source.range_end))
         first_row = max(first_unread, schema.event_from(max(horizon, 1)))
 
-        basis = (source.id, source.deferrals, head, first_row)
+        basis = (source.id, source.deferrals, offset_row, first_row)
         count = self._counts.get(source.name)
         if count is None or count.basis != basis:
             count = _Count(basis, first_row)
@@ -168,21 +175,27 @@ class LagMeter:
 
 
 def _unread_among(
-    events: list[StoredEvent], records: Records, source: Subscription, head: bytes, deferred: dict[bytes, bytes]
+    events: list[StoredEvent],
+    records: Records,
+    source: Subscription,
+    offset_row: bytes,
+    deferred_rows: dict[bytes, bytes],
 ) -> int:
     """Count the events that the subscription wants and has not read.
 
-    Events are unread from the row `head` on. For a deferred key, the row in `deferred` replaces `head`.
+    Events are unread from `offset_row` on, and those of a deferred key from its row in `deferred_rows` on.
     """
     pattern = pattern_of(source)
     queue = SUBSCRIPTION_QUEUE + source.name
-    if pattern is not None:
+    if pattern is not None:  # subscribers of topics do not get the deletes with which the cluster frees space
         events = [(row, event) for row, event in events if not is_reclaimed(records, row, event)]
     keyed = [(row, event_key(event)) for row, event in events if is_of_kind(source.kind, event)]
 
     first_rows: dict[bytes, bytes] = {}  # for each key that the subscription wants
     for key in {key for _, key in keyed}:
         if is_wanted(pattern, key):
-            first_rows[key] = deferred.get(dispatch.order_digest(queue, key), head) if deferred else head
+            first_rows[key] = (
+                deferred_rows.get(dispatch.order_digest(queue, key), offset_row) if deferred_rows else offset_row
+            )
     unread = [row for row, key in keyed if key in first_rows and row >= first_rows[key]]
     return len(unread)

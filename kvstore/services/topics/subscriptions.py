@@ -1,4 +1,8 @@
-"""Creates, changes, deletes and lists subscriptions. The consumers of a group are workers (workers.py)."""
+"""Creates, changes, deletes and lists subscriptions. The consumers of a group are workers (workers.py).
+
+A request with `keep` comes from a consumer that connects: it creates a missing subscription, and keeps an existing one.
+An ordered subscription is *unregistered* if it has an offset key but no stored definition, as with older clients.
+"""
 
 import asyncio
 from functools import partial
@@ -36,7 +40,7 @@ from kvstore.services.topics.lag import LagMeter
 from kvstore.services.topics.warning import warning_for
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.tasks.admission.permissions import refuse, refuse_change, refuse_queue, refuse_work_isolated
+from kvstore.state.tasks.admission.permissions import refuse, refuse_change, refuse_queue, refuse_taking_tasks_isolated
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
@@ -95,6 +99,7 @@ class SubscriptionService:
         await self._set(call, request)
 
     async def _set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Create, change or seek a subscription."""
         server = self._server
         requested = request.subscription
         request.DiscardUnknownFields()
@@ -103,12 +108,13 @@ class SubscriptionService:
         if not is_from_subscriber:
             await server.features.require(CONSUMER_GROUPS)
 
+        # A pattern that looks like another system's wildcards is refused, unless a topic has exactly that name.
         depends_on_store = bool(request.from_time or request.from_revision or foreign_syntax(requested.pattern))
-        if depends_on_store or not self._has_level:
+        if depends_on_store or not self._has_delivery_level:
             await server.linearizable()
             self._check_against_store(call, request)
 
-        if not self._has_level:
+        if not self._has_delivery_level:
             # Ordered subscriptions cannot be registered below LEVEL_DELIVERY. Report success anyway, since
             # the subscriber works without a registration.
             if is_from_subscriber:
@@ -126,15 +132,17 @@ class SubscriptionService:
         warning = pb.TaskSetSubscriptionResponse(warning=text).SerializeToString()
         [result] = await self._propose(call, command)
         await self._wait_cleared(requested.name)
-        pause = self._pause_of(requested.name) if result.body else b""
+        # Only an ordered subscription's result has a body. Concatenated protobuf messages are parsed as one.
+        pause = self._encode_pause(requested.name) if result.body else b""
         call.reply(server.header(result.revision) + result.body + pause + warning)
 
     async def _require_ordered(self, call: Call, name: str) -> None:
+        """Raise KvError unless the caller may change the subscription, and the cluster supports ordered ones."""
         who = self._server.auth.identify(call)
         check(refuse_change(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
         await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY, who.user)
 
-    def _pause_of(self, name: str) -> bytes:
+    def _encode_pause(self, name: str) -> bytes:
         """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""
         queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
         if queue is None or not queue.row.paused:
@@ -143,7 +151,7 @@ class SubscriptionService:
         return pb.TaskSetSubscriptionResponse(subscription=paused).SerializeToString()
 
     @property
-    def _has_level(self) -> bool:
+    def _has_delivery_level(self) -> bool:
         return self._server.store.feature_level >= schema.LEVEL_DELIVERY
 
     def _existing(self, name: str) -> Subscription | None:
@@ -163,6 +171,7 @@ class SubscriptionService:
 
         existing = self._existing(requested.name)
         has_offset = stored_offset(store, requested.name) is not None
+        # The pattern of an unregistered subscription is unknown, and is assumed to be unchanged.
         is_new_pattern = not has_offset if existing is None else existing.pattern != requested.pattern
         if is_new_pattern:
             problem = foreign_syntax(requested.pattern)
@@ -234,7 +243,7 @@ class SubscriptionService:
             await self._require_ordered(call, request.name)
         # From LEVEL_DELIVERY on, apply removes the unfinished messages, so cancel only the dead letters here.
         # Cancelling the others could affect a new subscription with the same name.
-        state = pb.FAILED if self._has_level else pb.UNKNOWN
+        state = pb.FAILED if self._has_delivery_level else pb.UNKNOWN  # UNKNOWN lists the tasks in any state
         await self._propose(call, TaskCommand(delete_subscription=request))
 
         store = self._server.store
@@ -253,6 +262,7 @@ class SubscriptionService:
 
     async def _add_dead_letter(self, call: Call, request: pb.TaskAddDeadLetterRequest) -> None:
         check_name("the name of a subscription", request.name)
+        # Both numbers become a part of the dead letter's id, which has room for 18 and 9 digits.
         if not 0 < request.place.revision < 10**18 or request.place.sub >= 10**9:
             raise bad_request("a dead letter needs the revision and position of its change")
 
@@ -274,7 +284,7 @@ class SubscriptionService:
         ledger = self._server.tasks.ledger
         queue = SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
-            check(refuse_work_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
+            check(refuse_taking_tasks_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
         source = ledger.sources.get(queue)
         if source is None or not source.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
@@ -282,6 +292,7 @@ class SubscriptionService:
         retention = self._server.history.subscriptions
         if retention.is_behind(source):
             await retention.catch_up(queue)
+        # Take the later offset, since the subscriber may have read further than it has stored.
         offset = max(offset_of(store, source), request.after, key=row_after)
         gap = source.gap if has_open_gap(source, offset) else None
         self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(source, offset), gap=gap))
@@ -330,6 +341,7 @@ def fill_in(subscription: Subscription) -> None:
         subscription.kind = Change.PUT
     elif subscription.range_end and not subscription.key:
         raise bad_request("a subscription needs either a topic or a range of keys")
+    # An empty range_end means a single key, and a zero byte means no end.
     if subscription.range_end not in (b"", b"\0") and subscription.key >= subscription.range_end:
         raise bad_request(EMPTY_RANGE)
 

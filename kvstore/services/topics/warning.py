@@ -1,4 +1,7 @@
-"""The warning in a response of SetSubscription, which says what the request has not done or cannot deliver."""
+"""The warning in a response of SetSubscription, which says what the request has not done or cannot deliver.
+
+Each function that returns a warning returns "" if there is none. A response has only the first warning that applies.
+"""
 
 from typing import Final
 
@@ -21,36 +24,41 @@ SAMPLE_KEYS: Final = 16  # how many keys of a new subscription are checked for b
 
 def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> str:
     """Return the warning for a request that creates a subscription or changes the `existing` one, or ""."""
-    source = updated(existing, request.subscription)
+    subscription = updated(existing, request.subscription)  # as the request would leave it
     if existing is not None:
-        if request.keep:
-            return _ignored_options(existing, source)
+        is_consumer_connecting = request.keep  # such a request does not replace the subscription's settings
+        if is_consumer_connecting:
+            return _ignored_options_warning(existing, subscription)
+        # A consumer group that gets other keys, but no new start, never sees the earlier changes of those keys.
         keeps_offset = not has_start(request) and not existing.is_ordered
-        if keeps_offset and keys_of(source) != keys_of(existing):
-            return f"{source.name} reads its new topic or keys only from where it has read to; seek to choose the point"
+        if keeps_offset and keys_of(subscription) != keys_of(existing):
+            name = subscription.name
+            return f"{name} reads its new topic or keys only from where it has read to; seek to choose the point"
 
-    if warning := snapshot_warning(store, 0, request.from_time):
+    # Changes that were restored from a snapshot file have no times, so a start time may leave them out.
+    if warning := snapshot_warning(store, revision=0, time=request.from_time):
         return warning
 
     if existing is None:
         starts_at_oldest = not (request.from_revision or request.from_time or request.only_new)
-        if starts_at_oldest and _has_keys_older_than_history(store, source):
-            return f"{source.name} omits keys that are older than the history; `get` them, and give it a start"
+        if starts_at_oldest and _has_keys_older_than_history(store, subscription):
+            return f"{subscription.name} omits keys that are older than the history; `get` them, and give it a start"
     elif has_start(request) and store.feature_level < schema.LEVEL_DELIVERY:
-        return f"below feature level 2, the messages that {source.name} has queued stay, and may arrive twice"
+        return f"below feature level 2, the messages that {subscription.name} has queued stay, and may arrive twice"
 
-    return pruned_warning(store, request.from_revision, [range_bounds(source.key, source.range_end)])
+    # Retention may have pruned changes since the requested start.
+    return pruned_warning(store, request.from_revision, [range_bounds(subscription.key, subscription.range_end)])
 
 
-def _ignored_options(existing: Subscription, requested: Subscription) -> str:
+def _ignored_options_warning(existing: Subscription, requested: Subscription) -> str:
     """Return the warning for a consumer that connects with other options than its subscription has, or ""."""
-    old = _with_defaults(existing)
-    new = _with_defaults(requested)
+    existing_options = _with_defaults(existing)
+    requested_options = _with_defaults(requested)
     ignored = []
     for option in OPTIONS:
         if existing.is_ordered and not existing.HasField(option):
             continue  # an ordered subscription takes the options that it does not have yet
-        if getattr(old, option) != getattr(new, option):
+        if getattr(existing_options, option) != getattr(requested_options, option):
             ignored.append(option.removesuffix("_ms"))
     if not ignored:
         return ""
@@ -63,13 +71,19 @@ def _with_defaults(subscription: Subscription) -> Subscription:
     return merged
 
 
-def _has_keys_older_than_history(store: MvccStore, source: Subscription) -> bool:
-    """Whether the last change of one of the first subscribed keys has been pruned. Topics are not checked."""
-    if source.pattern:
+def _has_keys_older_than_history(store: MvccStore, subscription: Subscription) -> bool:
+    """Whether a subscribed key exists whose last change has been pruned, so that no message will show the key.
+
+    Only the first SAMPLE_KEYS keys are checked.
+    """
+    reads_topics = bool(subscription.pattern)
+    if reads_topics:
         return False
-    low, high = schema.latest_rows(*range_bounds(source.key, source.range_end))
+    low, high = schema.latest_rows(*range_bounds(subscription.key, subscription.range_end))
     for _, encoded in store.scan(low, high).rows(SAMPLE_KEYS):
         kv = KeyValue.FromString(encoded)
-        if kv.mod_revision < store.pruned.highest(*range_bounds(kv.key, b"")):
+        only_this_key = range_bounds(kv.key, range_end=b"")
+        first_kept_revision = store.pruned.highest(*only_this_key)
+        if kv.mod_revision < first_kept_revision:
             return True
     return False

@@ -27,10 +27,10 @@ Raised = frozenset[int]  # the types of all active alarms
 UNKNOWN_ALARM: Final = KvError(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm type or action")
 
 _ROWS: Final = schema.CLUSTER + b"alarm/"
-_ROWS_END: Final = schema.CLUSTER + b"alarm0"
-_ROW: Final = Struct(">iQ")
+_ROWS_END: Final = schema.CLUSTER + b"alarm0"  # "0" is the byte after "/"
+_ROW: Final = Struct(">iQ")  # the alarm's type and the member's id
 
-_WRITES: Final = frozenset(
+_REFUSED_IF_CORRUPT: Final = frozenset(
     (
         "put",
         "delete_range",
@@ -109,7 +109,7 @@ def _change_alarm(group: WriteGroup, request: AlarmRequest) -> list[AlarmMember]
 def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | None:
     """Return why the alarms refuse a request, or None. This never depends on a member's own quota."""
     op = request.WhichOneof("op")
-    if AlarmType.CORRUPT in alarms and op in _WRITES:
+    if AlarmType.CORRUPT in alarms and op in _REFUSED_IF_CORRUPT:
         return errors.CORRUPT
     if AlarmType.NOSPACE in alarms and _needs_space(request, txn):
         return errors.NO_SPACE

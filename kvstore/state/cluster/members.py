@@ -9,7 +9,7 @@ that is added later comes from its URLs and the time, so that no id is used twic
     MemberUpdateRequest           changes the peer URLs: an ordinary request
     MemberPublish                 sets the name, client URLs and instance of a started member
 
-A publication may also carry an invitation, which is the hash of a token with which one new member may join, the
+A MemberPublish may also carry an invitation, which is the hash of a token with which one new member may join, the
 target number of voters, or the name of the timeline under which the log is shipped (backup/complete/timeline.py).
 
 The instance shows whether a member still has its disk. A member that restarts with an empty directory has lost votes
@@ -38,7 +38,7 @@ _ID_ROW: Final = schema.CLUSTER + b"id"
 # The founding members as a MemberListResponse; written at the first change
 _FIRST_ROW: Final = schema.CLUSTER + b"first"
 _MEMBERS: Final = schema.CLUSTER + b"member/"  # + id, 8 bytes: instance, 8 bytes, then an encoded Member
-_MEMBERS_END: Final = schema.CLUSTER + b"member0"
+_MEMBERS_END: Final = schema.CLUSTER + b"member0"  # "0" is the byte after "/"
 _REMOVED: Final = schema.CLUSTER + b"removed/"  # + id, 8 bytes: empty
 _REMOVED_END: Final = schema.CLUSTER + b"removed0"
 _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 bytes; missing if it was never set
@@ -47,6 +47,7 @@ _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 _TIMELINE: Final = schema.CLUSTER + b"timeline"  # the timeline's name; missing until a member ships the log
 # The timelines that a restored or forced cluster descends from (backup/complete/lineage.py). Apply ignores this row.
 _LINEAGE: Final = schema.CLUSTER + b"lineage"
+_INSTANCE_BYTES: Final = 8
 
 OTHER_INSTANCE: Final = KvError(
     Code.FAILED_PRECONDITION, "etcdserver: the member has started from another data directory before"
@@ -114,10 +115,12 @@ def _encode(member: Member) -> bytes:
 
 
 def _decode(row: bytes) -> Member:
-    return Member.of(rpc_pb2.Member.FromString(row[8:]), schema.unpack_u64(row[:8]))
+    message = rpc_pb2.Member.FromString(row[_INSTANCE_BYTES:])
+    instance = schema.unpack_u64(row[:_INSTANCE_BYTES])
+    return Member.of(message, instance)
 
 
-def _first_of(members: list[Member]) -> list[Member]:
+def _as_bootstrapped(members: list[Member]) -> list[Member]:
     """Return the members as `bootstrap` wrote them, without the fields that log entries set later."""
     return [Member(id=member.id, name=member.name, peer_urls=member.peer_urls) for member in members]
 
@@ -169,7 +172,7 @@ class ClusterTable:
         """The members that the cluster began with."""
         row = self._store.get(_FIRST_ROW)
         if row is None:
-            return _first_of(self.members())
+            return _as_bootstrapped(self.members())
         return [Member.of(message) for message in rpc_pb2.MemberListResponse.FromString(row).members]
 
     def member(self, id_: int) -> Member | None:
@@ -196,11 +199,13 @@ class ClusterTable:
 
 
 def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | KvError:
+    """Record that a member has started, and store the invitation, voter count or timeline that comes with it."""
     row = group.get_cluster_row(_row(publish.member))
     if row is None:
         return errors.MEMBER_NOT_FOUND
     stored = _decode(row)
-    if stored.instance not in {0, publish.instance}:
+    has_started_before = stored.instance != 0
+    if has_started_before and stored.instance != publish.instance:
         return OTHER_INSTANCE
 
     changed = replace(stored, name=publish.name, client_urls=tuple(publish.client_urls), instance=publish.instance)
@@ -215,6 +220,7 @@ def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | 
 
 
 def _change_timeline(group: WriteGroup, change: TimelineChange) -> None:
+    """Set the timeline's name, unless it has changed since the proposer read it."""
     current = group.get_cluster_row(_TIMELINE) or b""
     if current == change.replaces.encode():
         group.put_cluster_row(_TIMELINE, change.name.encode())
@@ -237,7 +243,7 @@ def apply_update(group: WriteGroup, request: rpc_pb2.MemberUpdateRequest) -> App
         if other.id != stored.id and set(other.peer_urls) & set(request.peerURLs):
             return errors.PEER_URL_EXISTS
 
-    _keep_first(group, members)
+    _save_initial_members(group, members)
     group.put_cluster_row(_row(stored.id), _encode(replace(stored, peer_urls=tuple(request.peerURLs))))
     return AppliedResult(group.current_revision, b"")
 
@@ -250,13 +256,14 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
 
     change = MemberChange.FromString(context)
     members = _members(group)
-    _keep_first(group, members)
+    _save_initial_members(group, members)
     row = _row(change.member.ID)
     if change.op == MemberChange.ADD:
         group.put_cluster_row(row, _encode(Member.of(change.member)))
     elif change.op == MemberChange.PROMOTE:
         if change.member.ID in members:  # an earlier release could commit the promotion of a removed member
             group.put_cluster_row(row, _encode(replace(members[change.member.ID], is_learner=False)))
+        # The promoted learner may take over the vote of an unreachable member, which becomes a learner.
         if change.replaces in members:
             unreachable = replace(members[change.replaces], is_learner=True)
             group.put_cluster_row(_row(unreachable.id), _encode(unreachable))
@@ -274,20 +281,20 @@ def replace_members(
 
     If `is_same_cluster` is set, the omitted members are recorded as removed. Otherwise, no record of them is kept.
     """
-    before = _members(group)
-    ranges = [(_MEMBERS, _MEMBERS_END), (_INVITATIONS, _INVITATIONS_END)]
-    rows = [_VOTERS, _TIMELINE, schema.META_CONFIGURATION]
+    old_members = _members(group)
+    ranges_to_delete = [(_MEMBERS, _MEMBERS_END), (_INVITATIONS, _INVITATIONS_END)]
+    rows_to_delete = [_VOTERS, _TIMELINE, schema.META_CONFIGURATION]
     if is_same_cluster:
-        _keep_first(group, before)
-        for id_ in before.keys() - {member.id for member in members}:
+        _save_initial_members(group, old_members)
+        for id_ in old_members.keys() - {member.id for member in members}:
             group.put_cluster_row(_REMOVED + schema.pack_u64(id_), b"")
     else:
-        ranges += [(_REMOVED, _REMOVED_END), (schema.META_SEEN, schema.after(schema.META_SEEN))]
-        rows.append(_FIRST_ROW)
+        ranges_to_delete += [(_REMOVED, _REMOVED_END), (schema.META_SEEN, schema.after(schema.META_SEEN))]
+        rows_to_delete.append(_FIRST_ROW)
 
-    for low, high in ranges:
-        rows += [row for row, _ in group.cluster_rows(low, high)]
-    for row in rows:
+    for low, high in ranges_to_delete:
+        rows_to_delete += [row for row, _ in group.cluster_rows(low, high)]
+    for row in rows_to_delete:
         group.delete_cluster_row(row)
 
     group.put_cluster_row(_ID_ROW, schema.pack_u64(cluster))
@@ -301,9 +308,9 @@ def _members(group: WriteGroup) -> dict[int, Member]:
     return {member.id: member for member in members}
 
 
-def _keep_first(group: WriteGroup, members: dict[int, Member]) -> None:
+def _save_initial_members(group: WriteGroup, members: dict[int, Member]) -> None:
     """Save the members that the cluster began with, if this is the first change."""
     if group.get_cluster_row(_FIRST_ROW) is None:
-        messages = [member.message() for member in _first_of(list(members.values()))]
+        messages = [member.message() for member in _as_bootstrapped(list(members.values()))]
         first = rpc_pb2.MemberListResponse(members=messages)
         group.put_cluster_row(_FIRST_ROW, first.SerializeToString(deterministic=True))

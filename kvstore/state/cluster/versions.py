@@ -22,9 +22,10 @@ _VERSION_ROW: Final = schema.CLUSTER + b"version"
 _TARGET_ROW: Final = schema.CLUSTER + b"downgrade"
 
 # The versions that Go's semver accepts. As in etcd, the patch number may be omitted if there is no suffix.
+# Examples: "3.6", "3.6.0", "3.6.0-rc.1+build5".
 _SEMVER: Final = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})(?:\.[0-9]{1,18}(?:-[0-9A-Za-z.-]*)?(?:\+[0-9A-Za-z.-]*)?)?")
 
-Minor = tuple[int, int]
+Minor = tuple[int, int]  # a version as (major, minor)
 
 
 class Versions(NamedTuple):

@@ -7,6 +7,15 @@
     R ID                  -> BYTES             the room for the failure of a final task that waits for its group
 
 The modules in commands/ are built from these steps.
+
+Terms:
+
+    delivery     the ledger's record of an unfinished task; `item` is the task's id, and `holder` its worker, or 0
+    options      `delivery.task`, a copy of the few options that are needed without reading the task's definition
+    listing      locates a task's rows in the index by which tasks are listed; empty if the task is not indexed
+    final task   runs after the other tasks of its group; it has `waits_for`, and the others name it in `then`
+    run          a task that executes a workflow; it has a journal, whose counters are in its `head`
+    message      a task in the queue of a subscription
 """
 
 from collections.abc import Callable, Sequence
@@ -36,6 +45,8 @@ from kvstore.state import cluster_time
 from kvstore.state.tasks.admission.limits import has_room_later
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.index import (
+    ABSENT,
+    PRESENT,
     PRUNABLE,
     TASK_BYTES,
     is_run,
@@ -99,7 +110,7 @@ class Lifecycle:
         return self.has_isolation and group.auth.table.enabled
 
     def note_if_empty(self) -> None:
-        """Call this before adding a task or a schedule. A store without any needs no indexing."""
+        """Mark a store without tasks as fully indexed and counted. Call this before adding a task or a schedule."""
         totals = self.ledger.totals
         if self.has_index and not totals.bytes:
             totals.is_indexed = True
@@ -107,6 +118,7 @@ class Lifecycle:
                 totals.counted_until = finished.ALL_COUNTED
 
     def match(self, now: int) -> None:
+        """Enqueue the successors of finished tasks with an ordering key, and assign waiting tasks to workers."""
         if self.gone:
             self._release_successors(now)
         self.ledger.match(now)
@@ -150,6 +162,7 @@ class Lifecycle:
         return delivery is not None and delivery.task.is_cancelled
 
     def _create_once(self, task: Task, now: int) -> str:
+        """Create a task unless its id is taken. A cancelled task that it may replace is deleted first."""
         if self.is_known(task.id):
             if not self.replaces(task):
                 return task.id
@@ -193,7 +206,7 @@ class Lifecycle:
         is_indexed = self.has_index and not is_subscription(queue)
         if is_indexed:
             self.note_if_empty()
-            count_alias(self.rows, task, 1, now)
+            count_alias(self.rows, task, change=1, now=now)
             task.submitted = totals.submitted = max(now, totals.submitted + 1)  # orders the tasks of one entry
         definition = task.SerializeToString()
         self.rows.put_large(TASKS + id_.encode(), definition)
@@ -205,6 +218,7 @@ class Lifecycle:
 
         if task.waits_for:
             self.block(task)
+            # The serial tells this group from a later one whose final task has the same id.
             serial = f"\0{self.ledger.next_number()}" if self.has_transactions else ""
             self.groups.open(task, serial)
         elif self.has_transactions and task.HasField("failure"):  # the task is a failure handler
@@ -219,7 +233,7 @@ class Lifecycle:
     def block(self, task: Task) -> None:
         """Index a final task that waits for its group, and reserve the room for its failure."""
         listing = new_delivery(task).listing
-        write_rows(self.rows, listing, task.queue, task.id, BLOCKED, b"")
+        write_rows(self.rows, listing, task.queue, task.id, BLOCKED, PRESENT)
         if not listing or not self.has_finished_limit:
             return
         reserved = failure_bytes(task)
@@ -228,7 +242,7 @@ class Lifecycle:
             self.ledger.totals.bytes += reserved
 
     def _unblock(self, delivery: Delivery) -> None:
-        write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, BLOCKED, None)
+        write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, BLOCKED, ABSENT)
         row = RESERVATIONS + delivery.item.encode()
         if (reserved := self.rows.get(row)) is not None:
             self.rows.put(row, None)
@@ -244,7 +258,7 @@ class Lifecycle:
     def offer(self, task: Task, now: int, at: int) -> None:
         """Enqueue a task that may start at the time `at`, and set the timers of its start timeout and deadline."""
         delivery = new_delivery(task)
-        if not task.payload and delivery.listing:  # `read_options` may have left out a large one
+        if not task.payload and delivery.listing:  # `read_options` may have left out a large payload
             delivery.listing = listing_of(task, definition_bytes(self.rows, task.id), task.submitted)
         if task.waits_for:
             self._unblock(new_delivery(task))
@@ -272,6 +286,7 @@ class Lifecycle:
             self.ledger.offer(delivery, now)
 
     def set_timer(self, time: int, kind: bytes, id_: str) -> int:
+        """Store a timer, and return its number."""
         number = self.ledger.next_number()
         self.rows.put(timer_row(time, number), kind + id_.encode())
         return number
@@ -287,12 +302,12 @@ class Lifecycle:
             return self.end(delivery, CANCELLED, now, error=error)
         self.ledger.queues[delivery.queue].failed += 1
 
-        counted = delivery.attempt - delivery.excused
-        if is_final or counted > retries(task):
+        counted_attempts = delivery.attempt - delivery.excused
+        if is_final or counted_attempts > retries(task):
             return self.end(delivery, FAILED, now, error=error)
         self.set_error(delivery, error)
         if delay_ms is None:
-            delay_ms = backoff_ms(task, counted)
+            delay_ms = backoff_ms(task, counted_attempts)
         delivery.at = now + delay_ms * MILLISECOND
         self.ledger.offer(delivery, now)
         return DELAYED
@@ -318,19 +333,19 @@ class Lifecycle:
         unread_signals: int = 0,
     ) -> "TaskState.ValueType":
         """Finish a task that has left the ledger: store its outcome, and notify whatever depends on it."""
-        # Reading a field of a protobuf is slow, and most tasks have no `note`.
-        note = delivery.task
-        has_note = delivery.HasField("task")
+        # Reading a field of a protobuf is slow, and most tasks have no options.
+        options = delivery.task
+        has_options = delivery.HasField("task")
         id_ = delivery.item
         queue = delivery.queue
         is_message = is_subscription(queue)
-        keep = KEEP_MESSAGE_MS if is_message and state != FAILED else keep_ms(note, state)
+        retention_ms = KEEP_MESSAGE_MS if is_message and state != FAILED else keep_ms(options, state)
         if delivery.order:
             self.gone.append(delivery)
-        if has_note:
-            self._release(queue, note)
+        if has_options:
+            self._release(queue, options)
 
-        timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
+        timer = self.set_timer(now + retention_ms * MILLISECOND, DELETE, id_)
         end = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
         )
@@ -346,7 +361,7 @@ class Lifecycle:
 
         if self.has_index:
             self._set_listing(queue, id_, delivery, end)
-            self.index_end(queue, id_, end, is_kept=has_note and bool(note.keep_ms))
+            self.index_end(queue, id_, end, is_kept=has_options and bool(options.keep_ms))
         self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:
             self.ledger.touch(queue).dead += 1
@@ -354,8 +369,8 @@ class Lifecycle:
             self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
 
-        if has_note:
-            self._notify_dependents(id_, note, end)
+        if has_options:
+            self._notify_dependents(id_, options, end)
         if state == FAILED and self.has_transactions and not is_message:
             self._submit_handler(read_options(self.rows, id_), end)
         return state
@@ -366,19 +381,19 @@ class Lifecycle:
             return 0
         return max(head.signals - head.received_signals, 0)
 
-    def _notify_dependents(self, id_: str, note: TaskDelivery, end: TaskEnd) -> None:
-        if note.HasField("parent"):
-            self._notify_parent(id_, note.parent, end)
-        if note.then and self._is_same_group(id_, note.then):
-            self._member_finished(id_, note.then, end.state, end.time)
+    def _notify_dependents(self, id_: str, options: TaskDelivery, end: TaskEnd) -> None:
+        if options.HasField("parent"):
+            self._notify_parent(id_, options.parent, end)
+        if options.then and self._is_same_group(id_, options.then):
+            self._member_finished(id_, options.then, end.state, end.time)
 
-    def _release(self, queue: str, note: TaskDelivery) -> None:
+    def _release(self, queue: str, options: TaskDelivery) -> None:
         """Give up what a task has only while it is unfinished."""
-        if note.unique_key:
-            self.rows.put(unique_row(queue, note.unique_key), None)
-        if note.deadline:
-            self.rows.drop(note.deadline)
-        self.ledger.totals.bytes -= note.reserved_bytes
+        if options.unique_key:
+            self.rows.put(unique_row(queue, options.unique_key), None)
+        if options.deadline:
+            self.rows.drop(options.deadline)
+        self.ledger.totals.bytes -= options.reserved_bytes
 
     def _set_listing(self, queue: str, id_: str, delivery: Delivery, end: TaskEnd) -> None:
         """Pass a finished task's listing from its delivery to `end`."""
@@ -391,7 +406,7 @@ class Lifecycle:
                 self.ledger.usage.add(queue, -delivery.error_bytes)
             end.listing = listing
         elif end.state == FAILED and is_subscription(queue):
-            end.listing = listing_of(read_options(self.rows, id_), 0, end.time)
+            end.listing = listing_of(read_options(self.rows, id_), size=0, submitted=end.time)
 
     def index_end(self, queue: str, id_: str, end: TaskEnd, *, is_kept: bool = True) -> None:
         """Add a finished task to the index, and its outcome to the usage. The caller then writes `end`.
@@ -411,21 +426,23 @@ class Lifecycle:
                 if head is not None:
                     prunable += journal_bytes(head)
             if prunable < TASK_BYTES:
-                # A result is not given up for less space than its task would go on using. A cancelled task goes whole.
+                # A completed task still takes TASK_BYTES after pruning, so freeing less is not worth its result.
+                # A cancelled task is deleted entirely, which frees those TASK_BYTES.
                 prunable = 0 if state == DONE else TASK_BYTES
             end.prunable_bytes = prunable
 
+        # The index lists prunable tasks under states of their own.
         index_state = state + PRUNABLE if prunable else int(state)
-        write_rows(self.rows, listing, queue, id_, index_state, b"")
+        write_rows(self.rows, listing, queue, id_, index_state, PRESENT)
         self.ledger.usage.add(queue, size, prunable)
-        finished.count_task(self.rows, self.ledger, queue, id_, end, 1)
+        finished.count_task(self.rows, self.ledger, queue, id_, end, sign=1)
 
     def unindex_end(self, queue: str, id_: str, end: TaskEnd) -> None:
         if listing := end.listing:
             index_state = end.state + PRUNABLE if end.prunable_bytes else int(end.state)
-            write_rows(self.rows, listing, queue, id_, index_state, None)
+            write_rows(self.rows, listing, queue, id_, index_state, ABSENT)
             self.ledger.usage.add(queue, -_outcome_bytes(queue, end), -end.prunable_bytes)
-            finished.count_task(self.rows, self.ledger, queue, id_, end, -1)
+            finished.count_task(self.rows, self.ledger, queue, id_, end, sign=-1)
 
     # -- runs, failure handlers and groups -----------------------------------------------------------
 
@@ -467,30 +484,30 @@ class Lifecycle:
             )
             self._create_once(handler, end.time)
 
-    def counts_failure(self, id_: str, then: str) -> bool:
-        """Whether the group's final task `then` is still waiting, and may run even if the task `id_` fails."""
-        if not self.has_transactions or self.groups.left(then) is None:
+    def counts_failure(self, id_: str, final_task_id: str) -> bool:
+        """Whether the group's final task is still waiting, and may run even if the task `id_` fails."""
+        if not self.has_transactions or self.groups.left(final_task_id) is None:
             return False
-        return read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
+        return read_options(self.rows, final_task_id).allow_failures and self._is_same_group(id_, final_task_id)
 
     def group_identity(self, final_id: str) -> str | None:
         """Return a unique identity for the group whose final task is `final_id`, since task ids can be reused."""
         queue = queue_of(self.rows, final_id)
         return None if queue is None else queue + self.groups.serial(final_id)
 
-    def _is_same_group(self, id_: str, then: str) -> bool:
-        """Whether `then` is still the final task of this task's group, and not a newer task that reuses the id."""
+    def _is_same_group(self, id_: str, final_task_id: str) -> bool:
+        """Whether `final_task_id` still names the final task of this task's group, and not a newer task."""
         bound = self.groups.bound_group(id_)
-        return bound is None or bound == self.group_identity(then)
+        return bound is None or bound == self.group_identity(final_task_id)
 
-    def _member_finished(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
-        """Update the group whose final task is `then`, after its member task `id_` has finished."""
-        if state != DONE and not self.counts_failure(id_, then):
+    def _member_finished(self, id_: str, final_task_id: str, state: "TaskState.ValueType", now: int) -> None:
+        """Update the group whose final task is `final_task_id`, after its member task `id_` has finished."""
+        if state != DONE and not self.counts_failure(id_, final_task_id):
             # Fail the group's final task through a timer. That task may itself belong to a group, so a direct call
             # could recurse without limit.
-            self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
-        elif self.groups.one_done(then):
-            self._begin_final_task(then, now)
+            self.set_timer(now, GROUP_FAILED, f"{final_task_id}\0{id_}")
+        elif self.groups.one_done(final_task_id):
+            self._begin_final_task(final_task_id, now)
 
     def _begin_final_task(self, id_: str, now: int) -> None:
         task = read_options(self.rows, id_)
@@ -504,16 +521,16 @@ class Lifecycle:
 
     def fail_group(self, ids: str, now: int) -> None:
         """Fail a group's final task. `ids` has its id, a zero byte, and the id of the task that has failed."""
-        then, _, id_ = ids.partition("\0")
+        final_task_id, _, id_ = ids.partition("\0")
         end = read_end(self.rows, id_)
         if end is None or end.state == DONE:
             return  # the task has been retried since the timer was set
-        if self.groups.left(then) is None or read_end(self.rows, then) is not None:
+        if self.groups.left(final_task_id) is None or read_end(self.rows, final_task_id) is not None:
             return  # the final task no longer waits
 
         failed = read_options(self.rows, id_)
-        final_task = read_options(self.rows, then)
-        is_member = failed.then == then and self._is_same_group(id_, then)
+        final_task = read_options(self.rows, final_task_id)
+        is_member = failed.then == final_task_id and self._is_same_group(id_, final_task_id)
         if self.has_isolation and not is_member:
             return  # another task has reused one of the two ids since the timer was set
         if not self._cancel_if_no_room(final_task, now):
@@ -555,7 +572,7 @@ class Lifecycle:
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
         if task.submitted:
-            count_alias(self.rows, task, -1)
+            count_alias(self.rows, task, change=-1)
             self.ledger.usage.add(task.queue, -size - TASK_BYTES)
 
     def delete_journal(self, serial: str, now: int) -> None:
@@ -587,10 +604,10 @@ def new_delivery(task: Task) -> Delivery:
         delivery.hold_ms = task.run_timeout_ms
         delivery.order = task.order
     if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
-        note = TaskDelivery(
+        options = TaskDelivery(
             heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
         )
-        delivery.task.CopyFrom(note)
+        delivery.task.CopyFrom(options)
     if task.HasField("parent"):
         delivery.task.parent.CopyFrom(task.parent)
     if submitted := task.submitted:
@@ -613,6 +630,7 @@ def unknown_tasks(is_duplicate: Callable[[Task], bool], tasks: Sequence[Task]) -
 
 def first_by_unique_key(tasks: Sequence[Task]) -> dict[tuple[str, str], str]:
     """Return the id of the first task for each pair of a queue and a unique key."""
+    # In reverse, so that the first task overwrites the later ones.
     return {(task.queue, task.unique_key): task.id for task in reversed(tasks) if task.unique_key}
 
 

@@ -26,7 +26,10 @@ def queues_of(tasks: Iterable[Task]) -> list[str]:
 
 
 def failure_bytes(task: Task) -> int:
-    """Return what the cluster may add when the task fails. Nobody can refuse that, so its room is reserved."""
+    """Return the space to reserve for the task's failure: its handler, or the error text of a timeout.
+
+    The cluster writes those itself, at a time when there is no request that a quota could refuse.
+    """
     if task.HasField("on_failure"):
         handler = task.on_failure
         failure = len(task.id) + len(task.queue) + len(task.name) + 2 * _NOTE_BYTES

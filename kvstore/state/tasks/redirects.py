@@ -1,9 +1,11 @@
 """Redirects: if a follow-up task is skipped because its unique key is taken, its id leads to the key's owner.
 
-    B ID -> QUEUE 0x00 ID 0x00 SUBMITTED     kept for as long as that task exists; a later one may take its id
+    B SKIPPED_ID -> QUEUE 0x00 OWNER_ID 0x00 SUBMITTED
 
-An attempt gets the id before its commit, and may store it in that commit. Only generated ids are redirected, so nobody
-can take a name that another program will look up.
+The row is kept for as long as the owner exists. The owner's time of submission tells it from a later task with its id.
+
+A running task learns the id of a follow-up task before it is known whether that will be skipped, and may store the id.
+Only generated ids are redirected, so nobody can take a name that another program will look up.
 """
 
 from collections.abc import Sequence
@@ -57,7 +59,7 @@ def add(tasks: Lifecycle, skipped: Sequence[Task], now: int) -> None:
         submitted = read_options(tasks.rows, owner.decode()).submitted
         value = b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted)
         tasks.rows.put(row, value)
-        _count(tasks, row, value, 1)
+        _count(tasks, row, value, sign=1)
         tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
 
 
@@ -69,7 +71,7 @@ def expire(tasks: Lifecycle, id_: str, now: int) -> None:
         tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, id_)
     else:
         tasks.rows.put(row, None)
-        _count(tasks, row, value, -1)
+        _count(tasks, row, value, sign=-1)
 
 
 def queue_in(value: bytes) -> str:
@@ -78,6 +80,7 @@ def queue_in(value: bytes) -> str:
 
 
 def _count(tasks: Lifecycle, row: bytes, value: bytes, sign: int) -> None:
+    """Add a redirect's size to the totals and to its queue's usage, or with a `sign` of -1 subtract it."""
     queue = queue_in(value)
     size = sign * len(row + value)
     finished.count_row(tasks.ledger, row, queue, size)  # a redirect is no backlog, since it adds no work

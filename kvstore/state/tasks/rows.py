@@ -1,4 +1,8 @@
-"""The rows of tasks. Reads see the changes of the current write group, and writes are committed with it."""
+"""The rows of tasks. Reads see the changes of the current write group, and writes are committed with it.
+
+A large value is stored in pieces of PIECE_BYTES. The first piece is in the row itself, and each further one in the row
+`p ROW INDEX`. The last piece is always shorter than PIECE_BYTES, even if that makes it empty, and so marks the end.
+"""
 
 from struct import Struct
 from typing import Final, final
@@ -8,10 +12,10 @@ from kvstore.mvcc.store import EngineReader
 
 # Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
 PIECE_BYTES: Final = schema.LARGE_BYTES - 96
-_PIECE: Final = b"p"
+_PIECES: Final = b"p"
 _INDEX: Final = Struct(">H")
 # A task's definition is usually read again within milliseconds, to send it and to delete it. So small ones are cached.
-_CACHED_MAX: Final = 4096
+_CACHED_ROWS_MAX: Final = 4096
 _CACHED_BYTES_MAX: Final = 512
 
 
@@ -21,7 +25,8 @@ class TaskRows:
         self._store = store
         self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
         self.size_bytes = 0  # the approximate size of `changes`
-        self.large_bytes = 0  # the total size of the split values that were read or written
+        # The total size of the split values that were read or written. Commands watch it to bound their work.
+        self.large_bytes = 0
         self.committed_rows: set[bytes] | None = None  # changed rows, collected while the leader measures backlogs
         self._cached: dict[bytes, bytes] = {}  # the current values of some rows that `put_large` has written
 
@@ -75,7 +80,7 @@ class TaskRows:
             page = scan.rows(needed - len(stored))
             if not page:
                 break
-            stored += [(row[1:], value) for row, value in page]
+            stored += [(row[1:], value) for row, value in page]  # without the one-byte prefix schema.TASK
         if not changed:
             return stored
 
@@ -88,20 +93,20 @@ class TaskRows:
         if len(value) < PIECE_BYTES:
             self.put(row, value)
             if len(value) <= _CACHED_BYTES_MAX:
-                if len(self._cached) == _CACHED_MAX:
+                if len(self._cached) == _CACHED_ROWS_MAX:
                     self._cached = {}
                 self._cached[row] = value
             return
         self.large_bytes += len(value)
         self.put(row, value[:PIECE_BYTES])
         for index in range(1, len(value) // PIECE_BYTES + 1):
-            self.put(_piece(row, index), value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES])
+            self.put(_piece_row(row, index), value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES])
 
     def get_large(self, row: bytes) -> bytes | None:
         piece = self.get(row)
         if piece is None or len(piece) < PIECE_BYTES:
             return piece
-        value = self.get_part(row, 0)
+        value = self.get_part(row, start=0)
         self.large_bytes += len(value)
         return value
 
@@ -110,7 +115,7 @@ class TaskRows:
         piece = self.get(row)
         if piece is not None and len(piece) < PIECE_BYTES:
             return piece
-        return self.get_part(row, 0)
+        return self.get_part(row, start=0)
 
     def get_part(self, row: bytes, start: int, size: int | None = None) -> bytes:
         """Return part of an existing large value: `size` bytes from `start` on, or all the rest."""
@@ -118,7 +123,7 @@ class TaskRows:
         end = None if size is None else skipped + size
         pieces: list[bytes] = []
         while True:
-            piece = self.get(_piece(row, index) if index else row)
+            piece = self.get(_piece_row(row, index) if index else row)
             assert piece is not None, f"a piece of {row!r} is gone"
             pieces.append(piece)
             is_last = len(piece) != PIECE_BYTES
@@ -134,10 +139,10 @@ class TaskRows:
             size = len(self.get_large(row) or b"")
         if size >= PIECE_BYTES:
             for index in range(1, size // PIECE_BYTES + 1):
-                self.put(_piece(row, index), None)
+                self.put(_piece_row(row, index), None)
         self.put(row, None)
         return size
 
 
-def _piece(row: bytes, index: int) -> bytes:
-    return _PIECE + row + _INDEX.pack(index)
+def _piece_row(row: bytes, index: int) -> bytes:
+    return _PIECES + row + _INDEX.pack(index)

@@ -35,15 +35,17 @@ def timer_row(time: int, number: int) -> bytes:
 
 
 def timer_time(row: bytes) -> int:
-    time: int = _TIMER.unpack(row)[1]
+    time: int
+    _, time, _ = _TIMER.unpack(row)
     return time
 
 
 def timer_number(row: bytes) -> int:
-    number: int = _TIMER.unpack(row)[2]
+    number: int
+    _, _, number = _TIMER.unpack(row)
     return number
 
 
 def timers_until(time: int) -> bytes:
     """Return the exclusive upper bound of the rows of timers that are due at `time`."""
-    return timer_row(time + 1, 0)
+    return timer_row(time + 1, number=0)

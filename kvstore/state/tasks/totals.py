@@ -54,8 +54,9 @@ def _staged_bytes(rows: TaskRows) -> int:
 
 
 def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:
+    """Yield the whole value of each row with the prefix `kind`. A scan returns only the first piece of a large one."""
     for row, piece in all_rows(rows, kind):
-        yield piece if len(piece) < PIECE_BYTES else rows.get_part(row, 0)
+        yield piece if len(piece) < PIECE_BYTES else rows.get_part(row, start=0)
 
 
 def bump_tokens(store: MvccStore, bump: int) -> bool:
@@ -68,7 +69,7 @@ def bump_tokens(store: MvccStore, bump: int) -> bool:
         return True
     stored = TaskRows(store).get(TOTALS)
     if store.feature_level < schema.LEVEL_TASK_INDEX:
-        return not stored
+        return not stored  # a store without totals has never issued a token
 
     totals = LedgerTotals.FromString(stored or b"")
     totals.number += bump

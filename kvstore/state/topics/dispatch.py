@@ -19,6 +19,7 @@ def dispatch(tasks: Lifecycle, command: TasksFeed, now: int) -> None:
     source = tasks.ledger.sources.get(command.queue) if tasks.has_delivery else None
     if source is not None:
         is_closed = source.is_ordered or tasks.ledger.queues[command.queue].row.clearing != ""
+        # `deferrals` is the version of the list of deferred keys, whose messages the leader has put off until later.
         if is_closed or source.deferrals != command.deferrals:
             raise OFFSET_ADVANCED.fresh()
 
@@ -33,10 +34,10 @@ def dispatch(tasks: Lifecycle, command: TasksFeed, now: int) -> None:
 def _create_messages(tasks: Lifecycle, command: TasksFeed, template: Task, now: int) -> None:
     """Create a task for each change. This is faster than `create_all`, since the tasks share their options."""
     queue = command.queue
-    hold_ms = template.run_timeout_ms
+    run_timeout_ms = template.run_timeout_ms
     id_prefix = template.id
     template.id = ""
-    encoded: dict[tuple[bytes, bytes], bytes] = {}  # the tasks without their ids, by key and ordering key
+    encoded_templates: dict[tuple[bytes, bytes], bytes] = {}  # the tasks without their ids, by key and ordering key
     unordered: list[str] = []  # consecutive messages without an ordering key, which are offered together
     count = 0
     size = 0
@@ -45,6 +46,7 @@ def _create_messages(tasks: Lifecycle, command: TasksFeed, template: Task, now: 
         offset = change.place
         id_ = f"{id_prefix}{offset.revision}.{offset.sub}"
         if tasks.is_known(id_):
+            # If the id belongs to a task of another queue, the message gets another id. Otherwise it is a repeat.
             if tasks.has_isolation:
                 id_ = id_in_queue(tasks.rows, queue, id_)
             if tasks.is_known(id_):
@@ -52,12 +54,13 @@ def _create_messages(tasks: Lifecycle, command: TasksFeed, template: Task, now: 
 
         key = change.key
         order = change.order
-        without_id = encoded.get((key, order))
+        without_id = encoded_templates.get((key, order))
         if without_id is None:
             template.payload = key
             template.order = order
             without_id = template.SerializeToString()
-            encoded[key, order] = without_id
+            encoded_templates[key, order] = without_id
+        # Concatenating encoded protobuf fields gives a valid message.
         definition = field(_ID_TAG, id_.encode()) + without_id
         tasks.rows.put_large(TASKS + id_.encode(), definition)
         count += 1
@@ -67,10 +70,10 @@ def _create_messages(tasks: Lifecycle, command: TasksFeed, template: Task, now: 
             unordered.append(id_)
             continue
         if unordered:
-            tasks.ledger.offer_new(queue, unordered, hold_ms, now)
+            tasks.ledger.offer_new(queue, unordered, run_timeout_ms, now)
             unordered = []
-        tasks.enter(Delivery(queue=queue, item=id_, hold_ms=hold_ms, order=order, at=now), now)
+        tasks.enter(Delivery(queue=queue, item=id_, hold_ms=run_timeout_ms, order=order, at=now), now)
 
-    tasks.ledger.offer_new(queue, unordered, hold_ms, now)
+    tasks.ledger.offer_new(queue, unordered, run_timeout_ms, now)
     tasks.ledger.totals.bytes += size + count * TASK_BYTES
     tasks.ledger.queues[queue].submitted += count

@@ -4,6 +4,10 @@ Every subscription whose offset lies in the history to be pruned is checked. The
 changes that it does not want. If changes that it wants are to be pruned, the check records a gap. An ordered subscriber
 learns of its gap by calling `SkipPruned`. A consumer group gets a special task, and the consumer that receives the task
 reports the gap.
+
+An offset (a Place) is a revision and a position within it (`sub`). A subscription's `checked` is the stretch of history
+that the last check has covered: from the offset `after` up to, but not including, `before_revision`. `gap` is its
+latest gap, and `gaps` counts them.
 """
 
 from typing import Final
@@ -33,79 +37,82 @@ def message_revision(id_: str) -> int | None:
 
 
 def row_after(offset: Place) -> bytes:
-    """Return the lowest event row that can follow an offset."""
+    """Return the lowest event row that can follow an offset. Offsets are compared by these rows."""
     if offset.sub == END_OF_REVISION:
         return schema.event_row(offset.revision + 1, 0)
     return schema.event_row(offset.revision, offset.sub + 1)
 
 
-def is_checked(source: Subscription, offset: Place) -> bool:
+def is_checked(subscription: Subscription, offset: Place) -> bool:
     """Whether the leader's last scan for unread messages applies to this offset. A seek backwards invalidates it."""
-    return source.HasField("checked") and row_after(source.checked.after) <= row_after(offset)
+    return subscription.HasField("checked") and row_after(subscription.checked.after) <= row_after(offset)
 
 
-def resume_revision(source: Subscription, offset: Place) -> int:
+def resume_revision(subscription: Subscription, offset: Place) -> int:
     """Return the first revision that can have an unread change, or 0 to read from the start of the history."""
     revision = next_revision(offset) if offset.revision else 0
-    checked_until = source.checked.before_revision if is_checked(source, offset) else 0
+    checked_until = subscription.checked.before_revision if is_checked(subscription, offset) else 0
     return max(revision, checked_until)
 
 
-def has_open_gap(source: Subscription, offset: Place) -> bool:
+def has_open_gap(subscription: Subscription, offset: Place) -> bool:
     """Whether an ordered subscriber at this offset has yet to be told that unread messages were pruned."""
-    if not source.HasField("gap") or not is_checked(source, offset):
+    if not subscription.HasField("gap") or not is_checked(subscription, offset):
         return False
-    return next_revision(offset) <= source.gap.last_revision
+    return next_revision(offset) <= subscription.gap.last_revision
 
 
 def apply_checks(tasks: Lifecycle, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
     for check in command.checks:
-        source = tasks.ledger.sources.get(check.queue)
-        if source is None or (source.id, source.gaps) != (check.id, check.gaps):
+        subscription = tasks.ledger.sources.get(check.queue)
+        if subscription is None or (subscription.id, subscription.gaps) != (check.id, check.gaps):
             continue
         if tasks.ledger.touch(check.queue).clearing:
             continue
         if check.HasField("checked"):
-            _advance(tasks, source, check, now)
+            _advance(tasks, subscription, check, now)
+        # Cancel the queued messages whose changes are about to be pruned.
         for id_ in check.pruned:
             delivery = tasks.ledger.find(id_)
             if delivery is not None and delivery.queue == check.queue:
                 cancel(tasks, TaskCancelRequest(id=id_), now)
 
 
-def _advance(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, now: int) -> None:
+def _advance(tasks: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
     """Store the result of a check, and move a consumer group past the changes that it covers."""
     after = check.checked.after
-    if source.is_ordered and not has_open_gap(source, after):
-        source.ClearField("gap")
-    source.checked.CopyFrom(check.checked)
+    if subscription.is_ordered and not has_open_gap(subscription, after):
+        subscription.ClearField("gap")
+    subscription.checked.CopyFrom(check.checked)
 
-    if not source.is_ordered:
-        deferred_offsets = [key.place for key in source.deferred]
-        for offset in [source.place, *deferred_offsets]:
+    if not subscription.is_ordered:
+        # A deferred key has an offset of its own, which lags behind that of the group.
+        deferred_offsets = [key.place for key in subscription.deferred]
+        for offset in [subscription.place, *deferred_offsets]:
             if row_after(after) <= row_after(offset):
                 _move_past(offset, check.checked.before_revision - 1)
             else:
+                # The check began after this offset, so skip only what is lost. Without a gap, that revision is 0.
                 _move_past(offset, check.gap.last_revision)
 
     if check.HasField("gap"):
-        _record_gap(tasks, source, check, now)
+        _record_gap(tasks, subscription, check, now)
 
 
-def _record_gap(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, now: int) -> None:
+def _record_gap(tasks: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
     """Store a new gap. It includes the previous one, unless that has been reported."""
     gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
-    if source.HasField("gap"):
-        is_unreported = source.is_ordered or _withdraw_report(tasks, check.queue, source.gap.task, now)
+    if subscription.HasField("gap"):
+        is_unreported = subscription.is_ordered or _withdraw_report(tasks, check.queue, subscription.gap.task, now)
         if is_unreported:
-            gap.first_revision = min(gap.first_revision, source.gap.first_revision)
-    if not source.is_ordered:
-        gap.task = _report(tasks, source, check.queue, gap, now)
+            gap.first_revision = min(gap.first_revision, subscription.gap.first_revision)
+    if not subscription.is_ordered:
+        gap.task = _create_report(tasks, subscription, check.queue, gap, now)
 
-    source.gap.CopyFrom(gap)
-    source.gaps += 1
-    source.missed_revision = gap.last_revision + 1
+    subscription.gap.CopyFrom(gap)
+    subscription.gaps += 1
+    subscription.missed_revision = gap.last_revision + 1
 
 
 def _move_past(offset: Place, revision: int) -> None:
@@ -123,17 +130,17 @@ def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
     return True
 
 
-def _report(tasks: Lifecycle, source: Subscription, queue: str, gap: Gap, now: int) -> str:
+def _create_report(tasks: Lifecycle, subscription: Subscription, queue: str, gap: Gap, now: int) -> str:
     """Create the task that tells a consumer group that unread messages were pruned.
 
     Its payload is the subscribed key, because a consumer's permissions are checked on that key.
     """
-    id_ = f"{source.name}/{source.id}/gap{source.gaps}/{gap.last_revision}.{GAP_SUB}"
+    id_ = f"{subscription.name}/{subscription.id}/gap{subscription.gaps}/{gap.last_revision}.{GAP_SUB}"
     task = Task(
         id=id_in_queue(tasks.rows, queue, id_),
         queue=queue,
         name=f"gap {gap.first_revision} {gap.last_revision}",
-        payload=source.key,
+        payload=subscription.key,
         priority=_GAP_PRIORITY,
     )
     return tasks.create_all([task], now)[0]

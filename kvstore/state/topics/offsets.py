@@ -1,4 +1,8 @@
-"""Reads the offsets of subscriptions, and the locks of ordered ones. kvstore/common/offsets.py names their keys."""
+"""Reads the offsets of subscriptions, and the locks of ordered ones. kvstore/common/offsets.py names their keys.
+
+An ordered subscription has one active subscriber, which keeps its offset in an ordinary key. A consumer group has its
+offset in its definition. An offset (a Place) is a revision and a position within it (`sub`).
+"""
 
 from typing import Final
 
@@ -44,6 +48,7 @@ async def subscribers(reader: Reader, name: str) -> list[KeyValue]:
     """Return the lock keys of an ordered subscription. The first is that of the active subscriber."""
     prefix = lock_prefix(name)
     kvs = await _read(reader, prefix, SUBSCRIBERS_MAX)
+    # A lock's key ends with its own lease in hex. Other keys belong to subscriptions with longer names.
     locks = [kv for kv in kvs if kv.key == b"%b%x" % (prefix, kv.lease)]
     return sorted(locks, key=lambda kv: kv.create_revision)
 
@@ -57,7 +62,7 @@ async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
             continue
         suffix = kv.key.removeprefix(SUBSCRIPTION_KEYS)
         name = suffix.decode(errors="replace")
-        is_valid_name = name != "" and name.encode() == suffix
+        is_valid_name = name != "" and name.encode() == suffix  # the round trip fails for invalid UTF-8
         if is_valid_name and SUBSCRIPTION_QUEUE + name not in ledger.sources:
             subscriptions.append(Subscription(name=name, is_ordered=True, place=offset))
     return subscriptions

@@ -43,6 +43,7 @@ async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], budget: Budget) -
     for queue in queues:
         messages = queue.row.waiting + queue.row.behind + queue.row.delayed + queue.running
         key = permission_key(queue.name)
+        # Look up the key's own prefixes, which is cheaper than testing every quota against every queue.
         key_prefixes = {key[:length] for length in lengths}
         for prefix in prefixes & key_prefixes:
             sizes[prefix] += TASK_BYTES * (1 + messages)
@@ -64,6 +65,7 @@ def check_command(ledger: Ledger, quotas: QuotaChanges, command: TaskCommand) ->
         _check_subscription(ledger, quotas, SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name)
     elif command.HasField("add_dead_letter"):
         _check_dead_letter(ledger, quotas, SUBSCRIPTION_QUEUE + command.add_dead_letter.name)
+    # For any other type of command, `complete` and `fail` read as empty.
     elif len(command.complete.result) > TASK_BYTES:
         _check_large_result(ledger, quotas, command.complete.token)
     elif len(command.fail.error) > SHORT_ERROR_LENGTH:
@@ -90,7 +92,7 @@ def _check_large_result(ledger: Ledger, quotas: QuotaChanges, token: int) -> Non
     attempt = ledger.held.get(token)
     if attempt is None or not is_subscription(attempt.queue):
         return
-    # The outcome of a message is kept for a minute, and is not counted.
+    # The outcome of a message is kept for a minute without counting towards the quota, so it must be small.
     if limits_of(quotas, attempt.queue):
         raise quota_exceeded(f"under a quota, the result of a message may have {TASK_BYTES} bytes")
 

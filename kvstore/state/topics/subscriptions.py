@@ -1,6 +1,7 @@
-"""The commands that create, change, seek and delete subscriptions of both kinds.
+"""The commands that create, change, seek and delete consumer groups and ordered subscriptions.
 
-A consumer group has its offset in its queue's `source`. An ordered subscription has it in a key, which the subscriber
+Each subscription has a task queue, and its definition is stored as that queue's `source`.
+A consumer group has its offset in `source.place`. An ordered subscription has it in a key, which the subscriber
 advances with ordinary transactions. Changing an ordered subscription deletes the lock key of its active subscriber,
 which can then commit nothing until it has read the subscription again.
 
@@ -53,40 +54,43 @@ NO_KEYS: Final = KvError(
     Code.NOT_FOUND, "kvstore: there is no such subscription, or its keys are unknown; give a topic or a range of keys"
 )
 CHANGED: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the subscription has been changed or deleted")
+_EMPTY_RESPONSE: Final = b""
+_NO_LEASE: Final = 0
 
 
 async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSetSubscriptionRequest) -> bytes:
     """Create, change or seek a subscription. Returns the encoded response. Raises KvError."""
-    if not tasks.has_delivery:
+    if not tasks.has_delivery:  # below that feature level, only consumer groups have definitions
         consumer_groups.replace_subscription(tasks.ledger, request, group.current_revision)
-        return b""
+        return _EMPTY_RESPONSE
 
     requested = request.subscription
     existing = tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + requested.name)
-    has_offset = stored_offset(group, requested.name) is not None
-    is_ordered = requested.is_ordered or has_offset
-    if existing is not None:
+    has_offset_key = stored_offset(group, requested.name) is not None
+    # Older clients create an ordered subscription just by writing its offset key, without a definition.
+    is_ordered = requested.is_ordered or has_offset_key
+    if existing is not None:  # a subscription never changes its kind
         is_ordered = existing.is_ordered
 
     if requested.is_ordered and not is_ordered:
-        if request.keep and has_offset:
+        if request.keep and has_offset_key:
             # Earlier releases let a consumer group and an ordered subscription share a name. Succeed without
             # registering the ordered one.
-            return b""
+            return _EMPTY_RESPONSE
         raise IS_GROUP.fresh()
     is_from_consumer = request.keep and not requested.is_ordered
     if is_ordered and is_from_consumer:
         raise IS_ORDERED.fresh()
 
     if _is_repeat(request, existing):
-        return b""  # seeking a second time would repeat or skip messages
-    if existing is None and not requested.key:
-        await _seek_unregistered(group, request, has_offset)
-        return b""
+        return _EMPTY_RESPONSE  # seeking a second time would repeat or skip messages
+    if existing is None and not requested.key:  # no definition can be created without the keys to subscribe to
+        await _seek_unregistered(group, request, has_offset_key)
+        return _EMPTY_RESPONSE
     if is_ordered:
-        return await _set_ordered(tasks, group, request, existing, has_offset)
+        return await _set_ordered(tasks, group, request, existing, has_offset_key)
     _set_group(tasks, group, request, existing)
-    return b""
+    return _EMPTY_RESPONSE
 
 
 def _is_repeat(request: TaskSetSubscriptionRequest, existing: Subscription | None) -> bool:
@@ -116,10 +120,10 @@ async def _set_ordered(
     group: WriteGroup,
     request: TaskSetSubscriptionRequest,
     existing: Subscription | None,
-    has_offset: bool,
+    has_offset_key: bool,
 ) -> bytes:
     """Store an ordered subscription and its offset, and fence off its subscriber if either has changed."""
-    is_new = existing is None and not has_offset
+    is_new = existing is None and not has_offset_key
     if is_new and tasks.has_transactions:
         prefix_quotas.check_new_offset(group, request.subscription.name)
 
@@ -132,7 +136,7 @@ async def _set_ordered(
 
     if not request.keep:
         is_seek = has_start(request) or is_new
-    elif has_start(request) and not has_offset:
+    elif has_start(request) and not has_offset_key:
         # A subscriber that connects (`keep`) sets the start only if there is no offset and no other subscriber.
         is_seek = not await subscribers(group, source.name)
     else:
@@ -143,21 +147,22 @@ async def _set_ordered(
     is_changed = existing is not None and source != existing
     if is_changed or is_seek:
         _store(tasks.ledger, source, request, is_seek=is_seek)
-        await _interrupt(group, source.name, 1)
+        await _fence_subscribers(group, source.name, count=1)
     elif existing is None:
         _store(tasks.ledger, source, request, is_seek=False)
     return TaskSetSubscriptionResponse(subscription=source).SerializeToString()
 
 
-async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset: bool) -> None:
+async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset_key: bool) -> None:
     """Seek a subscription that has an offset but no definition. Options are refused, as its key range is unknown."""
     is_seek = has_start(request) and not request.keep
-    if not is_seek or not has_offset:
+    if not is_seek or not has_offset_key:
         raise NO_KEYS.fresh()
-    if consumer_groups.options_of(request.subscription).ByteSize():
+    sets_options = consumer_groups.options_of(request.subscription).ByteSize() > 0
+    if sets_options:
         raise NO_KEYS.fresh()
     _put_offset(group, request)
-    await _interrupt(group, request.subscription.name, 1)
+    await _fence_subscribers(group, request.subscription.name, count=1)
 
 
 def _check_keys(source: Subscription, existing: Subscription) -> None:
@@ -166,6 +171,10 @@ def _check_keys(source: Subscription, existing: Subscription) -> None:
 
 
 def _store(ledger: Ledger, source: Subscription, request: TaskSetSubscriptionRequest, *, is_seek: bool) -> None:
+    """Store a definition under a new id, so that requests that were made for the old one are refused.
+
+    A seek also discards what was recorded relative to the old offset.
+    """
     if is_seek:
         for field in ("missed_revision", "deferred", "checked", "gap"):
             source.ClearField(field)
@@ -176,15 +185,19 @@ def _store(ledger: Ledger, source: Subscription, request: TaskSetSubscriptionReq
 
 
 def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
+    """Move an ordered subscription to the requested start, and reset its count of failed attempts."""
     name = request.subscription.name
     start = start_of(request, group.current_revision)
     key = offset_key(name)
-    group.put(key, encode_offset((start.revision, END_OF_REVISION)), 0, group.get_latest(key))
+    group.put(key, encode_offset((start.revision, END_OF_REVISION)), _NO_LEASE, group.get_latest(key))
     _delete_key(group, attempts_key(name))
 
 
-async def _interrupt(group: WriteGroup, name: str, count: int | None) -> None:
-    """Fence off the first `count` subscribers (all if None) by deleting their lock keys. Older clients stop too."""
+async def _fence_subscribers(group: WriteGroup, name: str, count: int | None) -> None:
+    """Fence off the first `count` subscribers (all if None) by deleting their lock keys. Older clients stop too.
+
+    The first subscriber is the active one, and the others are on standby.
+    """
     locks = await subscribers(group, name)
     for kv in locks[:count]:
         _delete_key(group, kv.key)
@@ -218,7 +231,7 @@ async def _delete_ordered_keys(group: WriteGroup, name: str) -> None:
     _delete_key(group, offset_key(name))
     _delete_key(group, attempts_key(name))
     # Fence off the standby subscribers too, or one of them would take over and start from the first change.
-    await _interrupt(group, name, None)
+    await _fence_subscribers(group, name, count=None)
 
 
 def add_dead_letter(tasks: Lifecycle, request: TaskAddDeadLetterRequest, now: int) -> None:
@@ -229,6 +242,7 @@ def add_dead_letter(tasks: Lifecycle, request: TaskAddDeadLetterRequest, now: in
         raise CHANGED.fresh()
 
     task = consumer_groups.message_template(source)
+    # The id contains the change's offset, so a repeated request finds its dead letter.
     task.id = id_in_queue(tasks.rows, queue, f"{task.id}{request.place.revision}.{request.place.sub}")
     if tasks.is_known(task.id):
         return
@@ -248,6 +262,7 @@ def check_consumer(ledger: Ledger, group: WriteGroup, request: TaskWorkRequest) 
         source = ledger.sources.get(queue)
         if source is None or not source.is_ordered:
             continue
+        # A worker's id is its lease, and a subscriber's lock key ends with its lease in hex.
         lock_key = b"%b%x" % (lock_prefix(source.name), request.worker)
         if group.get_latest(lock_key) is None:
             raise IS_ORDERED.fresh()

@@ -6,6 +6,9 @@ If a task's id is taken by a task of another queue, it is created under a qualif
 From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write. Programs hold the
 ids that Submit has returned, so the task with exactly that id is preferred, unless the request asks to refuse an id
 with several matches, as kvctl does. The qualified form always selects one queue.
+
+For example, if queue `a` has a task `x`, then a task `x` that is submitted to queue `b` is stored as `qualified("b",
+"x")`. Its *plain* id, which `asked_id` returns, is still `x`. A user who may use only `b` finds it under either id.
 """
 
 from collections.abc import Callable
@@ -51,6 +54,7 @@ def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) ->
     for task in tasks:
         task.id = id_in_queue(rows, task.queue, task.id)
     for task in tasks:
+        # `then` names the final task of a group, which is a task with `waits_for`.
         if task.then in by_old_id and by_old_id[task.then].waits_for:
             task.then = by_old_id[task.then].id
     for signal in signals_in(all_ops(txn_of(request))):
@@ -62,7 +66,7 @@ def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_
     """Return the stored id of the task that the user means. Raises KvError."""
     matches = _matching_tasks(rows, table, user, id_, must_be_unique)
     if not matches and queue_of(rows, id_) is None:
-        return follow(rows, id_)
+        return follow(rows, id_)  # the id of a skipped duplicate leads to the task that has its unique key
     if id_ in matches.values() and not must_be_unique:
         return id_
     return _single_match("task", id_, matches)
@@ -82,6 +86,8 @@ def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -
     kind = command.WhichOneof("command")
     if kind in ("cancel", "retry"):
         request = getattr(command, kind)
+        # `is_exact` has three states. True: take the id as it is. False: look it up, and refuse several matches. Unset:
+        # look it up, and prefer the task with exactly this id.
         if not request.is_exact:
             request.id = id_to_change(rows, table, user, request.id, must_be_unique=request.HasField("is_exact"))
     elif kind == "delete_schedule":
@@ -90,7 +96,7 @@ def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -
     elif kind == "set_schedule":
         schedule = command.set_schedule.schedule
         schedule.name = _schedule_to_set(rows, table, user, schedule.name, schedule.task.queue)
-        schedule.creator = _schedule(rows, schedule.name).creator
+        schedule.creator = _schedule_or_empty(rows, schedule.name).creator
         if table.enabled and not schedule.creator:
             schedule.creator = user
 
@@ -99,7 +105,7 @@ def _schedule_to_delete(rows: TaskRows, table: AuthTable, user: str, name: str, 
     """Among the schedules with this name, prefer those of the app `owner`, and then those that the user may change."""
     matches = _matching_schedules(rows, table, user, name)
     if owner:
-        owned = {queue: stored for queue, stored in matches.items() if _schedule(rows, stored).owner == owner}
+        owned = {queue: stored for queue, stored in matches.items() if _schedule_or_empty(rows, stored).owner == owner}
         if owned:
             return _single_match("schedule", name, owned)
     return _single_match("schedule", name, _changeable(table, user, matches) or matches)
@@ -116,7 +122,7 @@ def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, que
     if table.is_root(user):
         # Root may change every schedule, but must not move one out of its creator's reach.
         for old_queue, stored in list(movable.items()):
-            creator = _schedule(rows, stored).creator
+            creator = _schedule_or_empty(rows, stored).creator
             if _may_change(table, creator, old_queue) and not _may_change(table, creator, queue):
                 del movable[old_queue]
 
@@ -131,34 +137,38 @@ def _changeable(table: AuthTable, user: str, matches: Matches) -> Matches:
     return {queue: stored for queue, stored in matches.items() if _may_change(table, user, queue)}
 
 
-def _schedule(rows: TaskRows, stored: str) -> TaskSchedule:
+def _schedule_or_empty(rows: TaskRows, stored: str) -> TaskSchedule:
     return read_schedule(rows, stored) or TaskSchedule()
 
 
 def _matching_tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> Matches:
+    """Return the tasks that the user can mean by an id: the one stored under it, and those with a qualified form."""
     matches = _exact_match(table, user, id_, partial(queue_of, rows))
+    # `holders` are the queues that have had the plain id. There are none unless a task has a qualified form of it.
     prefix, holders = read_aliases(rows, id_)
     if not holders:
         return matches
 
     # All matches are listed only to report an ambiguous id, never to select another task.
     lists_all = must_be_unique and bool(matches)
-    # If the plain id was in one of the user's own queues, a program may still hold it after it has expired.
+    # If another of the user's queues has had the plain id, a program may still mean that task, even if it has been
+    # deleted. The id must not lead to a different task then.
     own_holders = {queue for queue in holders if queue == FURTHER_QUEUES or _may_use(table, user, queue)}
     for queue in _queues_under(rows, table, user, prefix, MATCHES_MAX):
-        if lists_all or own_holders <= {queue}:
+        other_holders = own_holders - {queue}
+        if lists_all or not other_holders:
             matches[queue] = qualified(queue, id_)
     return matches
 
 
 def _matching_schedules(rows: TaskRows, table: AuthTable, user: str, name: str) -> Matches:
     def queue_of_schedule(stored: str) -> str | None:
-        return _schedule(rows, stored).task.queue or None
+        return _schedule_or_empty(rows, stored).task.queue or None
 
     matches = _exact_match(table, user, name, queue_of_schedule)
     plain_name = asked_id(name)
-    prefix = SCHEDULES + stored_name(plain_name, "").encode()
-    # A qualified name means one particular queue, which need not be among the first.
+    prefix = SCHEDULES + stored_name(plain_name, queue="").encode()
+    # A qualified name means one particular queue, which need not be among the first MATCHES_MAX.
     count = MATCHES_MAX if name == plain_name else SCHEDULES_MAX
     for queue in _queues_under(rows, table, user, prefix, count):
         if name in (plain_name, qualified(queue, plain_name)):
@@ -188,6 +198,7 @@ def _queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, co
     """Return about `count` queues that the user may use, among those whose names follow `prefix` in a row's key."""
     queues: list[str] = []
     end = QUEUE_KEYS + b"\xff"
+    # Permissions are ranges of keys QUEUE_KEYS + queue. Translate each into a range of rows `prefix` + queue.
     for low, high in table.readable(user, QUEUE_KEYS, end, or_writable=True):
         low_row = prefix + low.removeprefix(QUEUE_KEYS)
         high_row = prefix + (high or end).removeprefix(QUEUE_KEYS)

@@ -81,7 +81,10 @@ def _queues_used(command: TaskCommand, kind: str | None, rows: TaskRows) -> list
 
 
 def _check_limit(noun: str, count: int, limit: int, queues: list[str], has_share: Callable[[int], bool]) -> None:
-    """Raise KvError unless a command that uses these queues may bring a number up to `count`."""
+    """Raise KvError unless a command that uses these queues may bring a number up to `count`.
+
+    `has_share` gets the size of a team's share, and returns whether the command's team stays within it.
+    """
     if count <= limit:
         return
     if count <= _JOBS_FACTOR * limit and all(map(is_job_queue, queues)):
@@ -96,10 +99,13 @@ def _team(quotas: QuotaChanges | None, queue: str) -> bytes | None:
     if quotas is None:
         return None
     key = permission_key(queue)
+    # All of these are prefixes of one key, so the greatest is the longest.
     prefix = max(quotas.covering(key), default=b"")
     if not prefix.startswith((QUEUE_KEYS, SUBSCRIPTION_KEYS)):
         return None
-    return queue.encode().removesuffix(key[len(prefix) :])
+    # The key and the queue's name end alike, so cutting the same rest turns the key's prefix into the name's prefix.
+    after_prefix = key[len(prefix) :]
+    return queue.encode().removesuffix(after_prefix)
 
 
 def _has_worker_share(ledger: Ledger, user: str, share: int) -> bool:

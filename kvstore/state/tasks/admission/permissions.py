@@ -3,10 +3,15 @@
 `refuse` has the rules of every feature level, and `refuse_isolated` those that were added with LEVEL_ISOLATION. What a
 request does to keys is checked as for any other request (state/auth.py).
 
-Each `refuse` function returns the error of the first rule that is violated, or None.
+Each `refuse` function returns the error of the first rule that is violated, or None. So `a or b` checks both rules.
+
+A command has exactly one of its fields set. Protobuf reads the others as empty messages, whose ids match nothing, so
+the rules need not test the command's type. The ledger has the workers by lease (`workers`), the running attempts by
+fencing token (`held`), and the subscriptions by the name of their queue (`sources`).
 """
 
 from collections.abc import Iterable
+from typing import Final
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
@@ -20,6 +25,8 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_key
 from kvstore.state.tasks.tables.schedules import read_schedule
 
+_NO_OWNER: Final = ""  # in place of the user who has registered a worker
+
 
 def permission_key(queue: str) -> bytes:
     if is_subscription(queue):
@@ -32,7 +39,7 @@ def is_job_queue(queue: str) -> bool:
     return queue == BACKUP_QUEUE or queue.startswith(MEMBER_QUEUE)
 
 
-def _refuse_jobs(table: AuthTable, who: Identity, queue: str) -> KvError | None:
+def _require_root_for_jobs(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     return table.refuse_root(who) if is_job_queue(queue) else None
 
 
@@ -41,7 +48,7 @@ def _refuse_jobs(table: AuthTable, who: Identity, queue: str) -> KvError | None:
 
 def refuse_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     """Return an error if the user may not see the queue. Otherwise return None."""
-    return table.refuse_read(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+    return table.refuse_read(who, permission_key(queue)) or _require_root_for_jobs(table, who, queue)
 
 
 def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader) -> KvError | None:
@@ -61,22 +68,22 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 
 def refuse_change(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     """Return an error if the user may not add tasks to the queue, or change or signal its tasks."""
-    return table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+    return table.refuse_write(who, permission_key(queue)) or _require_root_for_jobs(table, who, queue)
 
 
 def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger) -> KvError | None:
     """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
-    if error := table.refuse_stale(who):
+    if error := table.refuse_stale(who):  # users or roles may have changed since the user was identified
         return error
 
-    for queue in dict.fromkeys(_written_queues(command, rows)):
+    for queue in dict.fromkeys(_changed_queues(command, rows)):
         if error := table.refuse_write(who, permission_key(queue)):
             return error
     if command.HasField("set_subscription"):
         return _refuse_subscribing(table, who, command.set_subscription.subscription, ledger)
-    return refuse_work(table, _worked_queues(command, ledger), who, ledger)
+    return refuse_taking_tasks(table, _consumed_queues(command, ledger), who, ledger)
 
 
 def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscription, ledger: Ledger) -> KvError | None:
@@ -87,15 +94,15 @@ def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscript
     return table.refuse_read(who, source.key, source.range_end)
 
 
-def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
+def refuse_taking_tasks(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
     """Require read access to the queues and, for a consumer, to the subscribed keys."""
     for queue in dict.fromkeys(queues):
         if error := table.refuse_read(who, permission_key(queue)):
             return error
-        source = ledger.sources.get(queue)
-        if source is None:
+        subscription = ledger.sources.get(queue)
+        if subscription is None:
             continue
-        if error := table.refuse_read(who, source.key, source.range_end):
+        if error := table.refuse_read(who, subscription.key, subscription.range_end):
             return error
     return None
 
@@ -108,7 +115,8 @@ def refuse_isolated(
         return error
 
     worker = ledger.workers.get(command.work.worker)
-    has_other_owner = worker is not None and worker.row.user not in ("", who.user)
+    has_other_owner = worker is not None and worker.row.user not in (_NO_OWNER, who.user)
+    # A `work` command is a heartbeat, the closing of a worker's stream, or else a registration.
     is_registration = not (command.work.is_beat or command.work.is_closed)
     if is_registration and has_other_owner:
         return PERMISSION_DENIED  # even root is refused: a worker has exactly one owner
@@ -118,14 +126,14 @@ def refuse_isolated(
     return (
         _refuse_affected_queues(table, command, who, rows)
         or _refuse_affected_worker(table, command, who, ledger)
-        or refuse_work_isolated(table, _worked_queues(command, ledger), who, ledger)
+        or refuse_taking_tasks_isolated(table, _consumed_queues(command, ledger), who, ledger)
     )
 
 
 def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows) -> KvError | None:
     """Check the queues that the command changes, and those that it reaches through groups, handlers and children."""
     new_tasks = _new_tasks(command)
-    for queue in dict.fromkeys([*_written_queues(command, rows), *_final_task_queues(new_tasks, rows)]):
+    for queue in dict.fromkeys([*_changed_queues(command, rows), *_final_task_queues(new_tasks, rows)]):
         if error := refuse_change(table, who, queue):
             return error
 
@@ -137,7 +145,9 @@ def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identit
             if error := refuse_queue(table, who, task.queue):
                 return error
 
-    if command.complete.checkpoint.entry.kind == JournalEntry.CHILD:  # the run receives the results of its children
+    # A workflow run receives the results of the child tasks that it starts, so the user must be allowed to read them.
+    starts_children = command.complete.checkpoint.entry.kind == JournalEntry.CHILD
+    if starts_children:
         for task in command.complete.tasks:
             if error := refuse_queue(table, who, task.queue):
                 return error
@@ -146,22 +156,25 @@ def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identit
 
 def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identity, ledger: Ledger) -> KvError | None:
     if command.HasField("work"):
-        return refuse_worker(table, who, command.work.worker, ledger)
-    if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving affects all the worker's queues
-        return refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
+        return refuse_controlling_worker(table, who, command.work.worker, ledger)
+    # With `is_leaving`, a failure also stops the assignments to its worker, from all of the worker's queues.
+    if command.fail.is_leaving and command.fail.token in ledger.held:
+        return refuse_controlling_worker(table, who, ledger.held[command.fail.token].holder, ledger)
     return None
 
 
-def refuse_work_isolated(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
-    """Like `refuse_work`, but a consumer also needs write permission, since it takes messages from other consumers.
+def refuse_taking_tasks_isolated(
+    table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger
+) -> KvError | None:
+    """Like `refuse_taking_tasks`, but a consumer also needs write access, since it takes messages from the others.
 
     With the setting `workers_need_write`, so does every worker.
     """
     distinct = list(dict.fromkeys(queues))
-    if error := refuse_work(table, distinct, who, ledger):
+    if error := refuse_taking_tasks(table, distinct, who, ledger):
         return error
     for queue in distinct:
-        if error := _refuse_jobs(table, who, queue):
+        if error := _require_root_for_jobs(table, who, queue):
             return error
         if is_subscription(queue) or table.workers_need_write:
             error = table.refuse_write(who, permission_key(queue))
@@ -170,24 +183,23 @@ def refuse_work_isolated(table: AuthTable, queues: Iterable[str], who: Identity,
     return None
 
 
-def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
+def refuse_controlling_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
     """If the lease belongs to a worker that the user may not control, return the error. Otherwise return None."""
     worker = ledger.workers.get(lease)
     if worker is None:
         return None
     if worker.row.user == who.user or table.is_root(who.user):
         return None
-    if worker.row.user:
+    if worker.row.user != _NO_OWNER:
         return PERMISSION_DENIED
     # The worker has no owner, since it registered without authentication or at a lower feature level.
-    return refuse_work_isolated(table, worker.all_queues, who, ledger)
+    return refuse_taking_tasks_isolated(table, worker.all_queues, who, ledger)
 
 
 # -- the queues that a command involves --------------------------------------------------------------
-# A command has one of its fields set. The others read as empty, and so contribute nothing.
 
 
-def _written_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
+def _changed_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
     """Return the queues whose tasks, schedules or subscriptions the request changes."""
     queues = [task.queue for task in _new_tasks(command)]
 
@@ -211,7 +223,10 @@ def _written_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
 
 
 def _final_task_queues(tasks: list[Task], rows: TaskRows) -> list[str]:
-    """If the tasks join existing groups, return the queues of those groups' final tasks."""
+    """If the tasks join existing groups, return the queues of those groups' final tasks.
+
+    A group's final task has `waits_for`, and runs after the group's other tasks, which name it in `then`.
+    """
     joined_groups = {task.then for task in tasks if task.then}
     new_groups = {task.id for task in tasks if task.waits_for}
     return _queues_of_existing(sorted(joined_groups - new_groups), rows)
@@ -226,7 +241,7 @@ def _new_tasks(command: TaskCommand) -> list[Task]:
     return [*command.submit.tasks, *command.complete.tasks]
 
 
-def _worked_queues(command: TaskCommand, ledger: Ledger) -> list[str]:
+def _consumed_queues(command: TaskCommand, ledger: Ledger) -> list[str]:
     """Return the queues from which the request takes tasks, and the queues of the attempts that it reports on."""
     queues = list(command.work.queues)
     if command.HasField("add_dead_letter"):

@@ -34,14 +34,19 @@ def kept_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
     return finished_bytes(ledger, quota) - ledger.usage.prunable_under(quota.prefix.removeprefix(QUEUE_KEYS))
 
 
-def exceeded_limit(tasks: Lifecycle, quotas: QuotaChanges, new: Sequence[Task], own_bytes: int = 0) -> Limit | None:
-    """Return a limit that leaves no room for these tasks or for their failure handlers."""
-    for queue in sorted(set(queues_of(new))):
+def exceeded_limit(
+    tasks: Lifecycle, quotas: QuotaChanges, new_tasks: Sequence[Task], own_bytes: int = 0
+) -> Limit | None:
+    """Return a limit that leaves no room for these tasks or for their failure handlers.
+
+    `own_bytes` of the backlog are not counted: they are the earlier parts of a group that is submitted in parts.
+    """
+    for queue in sorted(set(queues_of(new_tasks))):
         for prefix in quotas.covering(QUEUE_KEYS + queue.encode()):
             limit = _exceeded_by_usage(tasks.ledger, quotas.quota(prefix), own_bytes)
             if limit is not None:
                 return limit
-    return level7_quotas.exceeded_twice(tasks, quotas, new)
+    return level7_quotas.exceeded_twice(tasks, quotas, new_tasks)
 
 
 def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Limit | None:
@@ -58,14 +63,14 @@ def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Li
     return None
 
 
-def check_new(tasks: Lifecycle, group: WriteGroup, new: Sequence[Task], own_bytes: int = 0) -> None:
+def check_new(tasks: Lifecycle, group: WriteGroup, new_tasks: Sequence[Task], own_bytes: int = 0) -> None:
     """Check the tasks that a submission would create. Raises KvError.
 
-    own_bytes: the size of its earlier parts. They do not count, so that a group in parts is treated like one request.
+    `own_bytes` is as for `exceeded_limit`. It lets a group in parts be treated like one request.
     """
     if group.quotas is None:
         return
-    limit = exceeded_limit(tasks, group.quotas, new, own_bytes)
+    limit = exceeded_limit(tasks, group.quotas, new_tasks, own_bytes)
     if limit is not None:
         raise refusal(group.quotas, limit)
 
@@ -73,10 +78,10 @@ def check_new(tasks: Lifecycle, group: WriteGroup, new: Sequence[Task], own_byte
 def check_schedule(tasks: Lifecycle, group: WriteGroup, schedule: TaskSchedule) -> None:
     """Check a schedule like a new task, unless it replaces one that is at least as large. Raises KvError."""
     if not tasks.ledger.totals.is_indexed:
-        return
+        return  # the usage of the queues is not known yet
     task = schedule.task
-    before = tasks.schedules.get(schedule.name)
-    is_new_in_queue = before is None or before.task.queue != task.queue
-    has_grown = before is not None and before.task.ByteSize() < task.ByteSize()
+    replaced = tasks.schedules.get(schedule.name)
+    is_new_in_queue = replaced is None or replaced.task.queue != task.queue
+    has_grown = replaced is not None and replaced.task.ByteSize() < task.ByteSize()
     if is_new_in_queue or has_grown:
         check_new(tasks, group, [task])

@@ -28,8 +28,8 @@ from kvstore.state.tasks.tables.journals import NOT_A_RUN, RECORD_BYTES_MAX, REC
 
 DEPTH_MAX: Final = 50  # levels of children
 # A run whose journal is full can still continue as new, fail or be cancelled: those entries get twice the room.
-_CLOSING_ROOM: Final = 2
-_CLOSING: Final = (JournalEntry.CANCELLING, JournalEntry.CONTINUED, JournalEntry.FAILED)
+_CLOSING_LIMIT_FACTOR: Final = 2
+_CLOSING_KINDS: Final = (JournalEntry.CANCELLING, JournalEntry.CONTINUED, JournalEntry.FAILED)
 
 JOURNAL_FULL: Final = KvError(
     Code.FAILED_PRECONDITION,
@@ -54,7 +54,7 @@ async def apply_append(
     check_following(tasks, group, request)
     if request.checkpoint.entry.kind == JournalEntry.CHILD:
         _adopt(tasks, request, head)
-    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, "", ())
+    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, queue="", new=())
     response = append(tasks, attempt, head, request, group.entry_time) if succeeded else TaskCompleteResponse()
     signals.send(tasks, group, ops)
     return with_txn(response, txn_response)
@@ -73,11 +73,12 @@ def find_run(tasks: Lifecycle, request: TaskCompleteRequest) -> tuple[Delivery, 
 def is_new(tasks: Lifecycle, head: JournalHead, checkpoint: Checkpoint) -> bool:
     """Whether the entry is no repeat. Raises KvError if the journal has no room for it."""
     entry = checkpoint.entry
+    # `after` is the last entry with this key that the worker knows. If there is a later one, the step is recorded.
     if tasks.journals.last_with_key(head, entry.key) != checkpoint.after:
         return False
-    room = _CLOSING_ROOM if entry.kind in _CLOSING else 1
+    factor = _CLOSING_LIMIT_FACTOR if entry.kind in _CLOSING_KINDS else 1
     size = head.record_bytes + entry.ByteSize()
-    if head.records >= room * RECORDS_MAX or size > room * RECORD_BYTES_MAX:
+    if head.records >= factor * RECORDS_MAX or size > factor * RECORD_BYTES_MAX:
         raise JOURNAL_FULL.fresh()
     return True
 
@@ -93,7 +94,7 @@ def append(
     if tasks.has_run_status:
         head.received_signals = checkpoint.received_signals
         if checkpoint.is_status:
-            head.status = head.last + 1
+            head.status = head.last + 1  # the number that this entry is about to get
         if entry.compensated_from:
             head.has_compensated = True
     tasks.journals.append(request.id, head, entry, now)
@@ -101,10 +102,12 @@ def append(
     response = TaskCompleteResponse(completed=True, number=entry.number, time_ms=entry.time_ms)
     if request.tasks:
         if entry.kind == JournalEntry.CHILD and request.tasks[0].id.startswith(QUALIFIED_ID):
+            # The child's id was taken in another queue, so tell the worker which id the child has got instead.
             response.child_id = request.tasks[0].id
         response.duplicates.extend(create_following(tasks, request, now))
 
     # The run has made progress, so its earlier failures and its start timeout no longer count.
+    # `excused` attempts use up no retries, `losses` counts lost workers, and `late` is the start timeout's timer.
     earlier_attempts = attempt.attempt - 1
     has_failures = attempt.losses > 0 or attempt.excused != earlier_attempts
     if has_failures or attempt.task.late:
@@ -126,6 +129,7 @@ def _adopt(tasks: Lifecycle, request: TaskCompleteRequest, head: JournalHead) ->
     for task in request.tasks:
         if tasks.is_known(task.id) or tasks.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
+        # The child has got another id than the worker chose. Only a worker that reads the new id can follow it.
         if task.id.startswith(QUALIFIED_ID):
             if not may_qualify:
                 raise CHILD_EXISTS.fresh()

@@ -1,6 +1,10 @@
 """The commands of workers: register, report progress, and complete, acknowledge or fail an attempt.
 
 A worker is a lease. When the lease expires or is revoked, the worker's attempts are lost (losses.py).
+
+A Delivery is the ledger's record of an unfinished task, whose id is `item`. While the task runs, the record is in
+`ledger.held` under the attempt's fencing token, and `at` is the time of the run timeout. Otherwise `at` is the earliest
+start. In both cases, 0 means none. `ledger.settle` takes a task from its worker, and `ledger.offer` enqueues it.
 """
 
 from collections.abc import Sequence
@@ -29,7 +33,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.admission.ids import isolate
-from kvstore.state.tasks.admission.permissions import refuse_work, refuse_work_isolated
+from kvstore.state.tasks.admission.permissions import refuse_taking_tasks, refuse_taking_tasks_isolated
 from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.commands.losses import COUNT_MAX, attempt_lost
 from kvstore.state.tasks.commands.submission import check_replaced, duplicates
@@ -54,7 +58,7 @@ STALE_ATTEMPT: Final = KvError(
 async def work(tasks: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
     """Apply what has happened on a worker's stream: a heartbeat, its closing, or a registration."""
     if request.is_beat:
-        _progress(tasks, request.beats)
+        _store_progress(tasks, request.beats)
         for token in request.starting:
             tasks.ledger.start(token, group.entry_time)
         if tasks.has_transactions:
@@ -83,6 +87,7 @@ async def _stream_closed(tasks: Lifecycle, group: WriteGroup, request: TaskWorkR
     # Ignore the close if the worker has since registered on another stream, perhaps at another member.
     if worker is None or worker.row.stream != request.stream:
         return
+    # The worker may still reconnect. Until then it keeps its attempts, but gets no new ones.
     if not request.is_gone:
         tasks.ledger.join(request.worker, worker.queues, capacity=0, stream=request.stream)
         return
@@ -92,7 +97,7 @@ async def _stream_closed(tasks: Lifecycle, group: WriteGroup, request: TaskWorkR
         tasks.ledger.join(request.worker, (), capacity=0, stream=request.stream, user=worker.row.user)
 
 
-def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
+def _store_progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
     for beat in beats:
         delivery = tasks.ledger.held.get(beat.token)
         if delivery is not None:
@@ -139,7 +144,7 @@ async def complete(
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
 
     check_following(tasks, group, request)
-    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, attempt.queue, ())
+    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, attempt.queue, new=())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         response.unread_signals = finish(tasks, request, group.entry_time)
@@ -149,7 +154,7 @@ async def complete(
 
 
 def check_following(tasks: Lifecycle, group: WriteGroup, request: TaskCompleteRequest) -> None:
-    """Prepare the tasks that an attempt submits. Raises KvError."""
+    """Check the follow-up tasks of an attempt, and replace ids that other queues have taken. Raises KvError."""
     if tasks.isolates(group):
         isolate(tasks.rows, request)
     check_replaced(tasks, request.tasks)
@@ -166,6 +171,7 @@ def create_following(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -
     skipped = duplicates(tasks, following, new)
     tasks.create_all(new if tasks.has_transactions else following, now)
     if request.stores_ids and tasks.has_index:
+        # The attempt may have stored the ids of skipped tasks, so make them lead to the existing tasks.
         redirects.add(tasks, [following[position] for position in skipped], now)
     return skipped
 
@@ -179,17 +185,18 @@ def finish(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
             unread = max(head.signals - request.received_signals, 0)
 
     delivery = tasks.ledger.settle(request.token)
-    _note_start(delivery, request, now)
+    _correct_start_time(delivery, request, now)
     tasks.ledger.queues[delivery.queue].completed += 1
     tasks.end(delivery, DONE, now, result=request.result, unread_signals=unread)
     return unread
 
 
-def _note_start(delivery: Delivery, report: TaskCompleteRequest | TaskFailRequest, now: int) -> None:
+def _correct_start_time(delivery: Delivery, report: TaskCompleteRequest | TaskFailRequest, now: int) -> None:
     """Correct the start of an attempt that has waited in its worker's buffer."""
     if not report.HasField("took_ms"):
         return
     listing = delivery.listing
+    # Only indexed tasks (those with a listing) have a start time. A workflow run keeps that of its first attempt.
     if listing and not is_run(listing):
         delivery.started = max(delivery.started, now - report.took_ms * MILLISECOND)
 
@@ -207,13 +214,13 @@ def acknowledge(
             deliveries[attempt.token] = current
 
     if group.auth.table.enabled:
-        rule = refuse_work_isolated if tasks.has_isolation else refuse_work
+        rule = refuse_taking_tasks_isolated if tasks.has_isolation else refuse_taking_tasks
         queues = [delivery.queue for delivery in deliveries.values()]
         refused = rule(group.auth.table, queues, who, ledger)
         if refused is not None:
             raise refused.fresh()
 
-    freed = 0
+    freed_bytes = 0
     for token, delivery in deliveries.items():
         ledger.settle(token)
         queue = delivery.queue
@@ -223,10 +230,10 @@ def acknowledge(
             tasks.end(delivery, DONE, now)
             continue
         if delivery.order:
-            tasks.gone.append(delivery)
-        freed += tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES + delivery.error_bytes
+            tasks.gone.append(delivery)  # `match` then enqueues the next message with this ordering key
+        freed_bytes += tasks.rows.delete_large(TASKS + id_.encode()) + TASK_BYTES + delivery.error_bytes
         tasks.ended.append(id_)
-    ledger.totals.bytes -= freed
+    ledger.totals.bytes -= freed_bytes
     tasks.match(now)
     return AppliedResult(group.latest_revision, b"")
 
@@ -235,12 +242,12 @@ def fail(tasks: Lifecycle, request: TaskFailRequest, now: int) -> bytes:
     """End an attempt that has not completed its task. Returns the encoded response. Raises KvError."""
     if held_attempt(tasks, request.id, request.token) is None:
         raise STALE_ATTEMPT.fresh()
-    if request.is_leaving:
+    if request.is_leaving:  # the worker is shutting down, and must get no more tasks
         worker = tasks.ledger.workers[tasks.ledger.held[request.token].holder]
         tasks.ledger.join(worker.id, worker.queues, capacity=0, stream=worker.row.stream)
 
     delivery = tasks.ledger.settle(request.token)
-    _note_start(delivery, request, now)
+    _correct_start_time(delivery, request, now)
     state = _after_attempt(tasks, delivery, request, now)
     return TaskFailResponse(state=state).SerializeToString()
 
@@ -265,6 +272,7 @@ def _after_attempt(tasks: Lifecycle, delivery: Delivery, request: TaskFailReques
         return _release(tasks, delivery, error, delay_ms, now)
 
     suspension = request.suspension
+    # `seen` is the number of the last journal entry that the worker has read.
     if tasks.has_run_status and head.seen < suspension.seen <= head.last:
         head.seen = suspension.seen
         head.received_signals = suspension.received_signals
@@ -285,9 +293,9 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
 
 
 def _suspend(
-    tasks: Lifecycle, delivery: Delivery, suspension: Suspension, last: int, now: int
+    tasks: Lifecycle, delivery: Delivery, suspension: Suspension, last_entry: int, now: int
 ) -> "TaskState.ValueType":
-    """Delay a workflow run until its time or until `Lifecycle.notify`. `last` is the newest entry of its journal."""
+    """Delay a workflow run until its wake time, or until its journal gets an entry after `last_entry`."""
     # The run has reached a wait, so its earlier failures and its start timeout no longer count.
     delivery.attempt = 0
     delivery.excused = 0
@@ -295,14 +303,14 @@ def _suspend(
     delivery.task.late = 0
     tasks.set_error(delivery, "")
 
-    until = NEVER
+    wake_time = NEVER
     if suspension.until_ms:
-        until = min(max(suspension.until_ms, 0) * MILLISECOND, NEVER)
+        wake_time = min(max(suspension.until_ms, 0) * MILLISECOND, NEVER)
     # An entry that the worker has not read may be what the run waits for.
-    is_suspended = last <= suspension.seen and until > now
+    is_suspended = last_entry <= suspension.seen and wake_time > now
     delivery.task.is_suspended = is_suspended
     if is_suspended:
-        delivery.at = until
+        delivery.at = wake_time
         delivery.task.progress = suspension.reason[:PROGRESS_LENGTH_MAX]
     else:
         delivery.at = 0

@@ -1,4 +1,8 @@
-"""Cancelling a task, whether it waits, runs or has finished."""
+"""Cancelling a task, whether it waits, runs or has finished.
+
+An unfinished task has a Delivery in the ledger, whose `holder` is the worker that runs it, or 0. A finished task has a
+TaskEnd. The final task of a group has neither while it waits for the group's other tasks.
+"""
 
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
@@ -17,13 +21,13 @@ from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 
 def cancel(tasks: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
-    """Cancel or dismiss a task, and return the state to report. Raises KvError."""
+    """Cancel a task, or with `dismiss` delete a finished one. Returns the state to report. Raises KvError."""
     if request.dismiss and tasks.has_transactions:
         return dismiss(tasks, request, now)
 
     delivery = tasks.ledger.find(request.id)
     if delivery is not None:
-        if not request.force and _ask_to_stop(tasks, delivery, now, user):
+        if not request.force and _ask_run_to_stop(tasks, delivery, now, user):
             return RUNNING
         return _cancel_unfinished(tasks, delivery, now)
 
@@ -31,7 +35,8 @@ def cancel(tasks: Lifecycle, request: TaskCancelRequest, now: int, user: str = "
     if end is not None:
         return _cancel_finished(tasks, request.id, end, now)
 
-    if tasks.groups.left(request.id) is None:
+    waits_for_group = tasks.groups.left(request.id) is not None
+    if not waits_for_group:
         raise NO_TASK.fresh()
     final_task = read_options(tasks.rows, request.id)
     return tasks.end(new_delivery(final_task), CANCELLED, now)
@@ -45,8 +50,11 @@ def _cancel_finished(tasks: Lifecycle, id_: str, end: TaskEnd, now: int) -> "Tas
     return end.state
 
 
-def _ask_to_stop(tasks: Lifecycle, delivery: Delivery, now: int, user: str) -> bool:
-    """If the task is a workflow run that may have steps to compensate, leave the cancellation to its function."""
+def _ask_run_to_stop(tasks: Lifecycle, delivery: Delivery, now: int, user: str) -> bool:
+    """Ask a workflow run to cancel itself, so that it can undo its steps. The request is an entry in its journal.
+
+    Returns False, with nothing changed, if the task is not a workflow run or has not begun.
+    """
     head = tasks.journals.head(delivery.item)
     if head is None:
         return False
@@ -61,6 +69,7 @@ def _ask_to_stop(tasks: Lifecycle, delivery: Delivery, now: int, user: str) -> b
 
 
 def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
+    """Finish a queued task at once. Only mark a task that is running, or is behind another with its ordering key."""
     if not delivery.holder and not delivery.is_behind:
         tasks.ledger.withdraw(delivery)
         return tasks.end(delivery, CANCELLED, now)
@@ -74,5 +83,6 @@ def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> "TaskS
     tasks.ledger.write(delivery)
     if delivery.is_behind:
         return CANCELLED
+    # After the commit, the worker is told to stop the attempt with this fencing token.
     tasks.cancelled.append((delivery.holder, delivery.number))
     return RUNNING

@@ -2,6 +2,8 @@
 
 The queue may hold more messages than one entry may remove, so a timer continues the work, even if the leader changes.
 Until the work is complete, `LedgerQueue.clearing` is set, and the queue neither assigns nor accepts messages.
+
+The value of `clearing` is a cursor: the task id at which the search for delayed messages continues.
 """
 
 from typing import Final
@@ -18,6 +20,7 @@ from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
 
 STEP_MAX: Final = 1000  # messages that one step removes or examines
 _BEGINNING: Final = "\0"  # sorts before every task id
+_NOT_CLEARING: Final = ""
 
 
 def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
@@ -35,27 +38,28 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
         return
 
     row = ledger.touch(name)
-    left = STEP_MAX - _remove_running(tasks, name, now)
+    messages_left = STEP_MAX - _remove_running(tasks, name, now)
     has_scanned_all = False
-    while left > 0:
+    while messages_left > 0:
         if row.waiting:
             delivery = ledger.first_waiting(queue)
             ledger.withdraw(delivery)
             _remove(tasks, delivery, now)
-            left -= 1
+            messages_left -= 1
         elif row.delayed and not has_scanned_all:
-            examined = _remove_delayed(tasks, queue, left, now)
-            left -= examined
+            examined = _remove_delayed(tasks, queue, messages_left, now)
+            messages_left -= examined
             has_scanned_all = examined == 0
         else:
             break
-    tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - left)
+    # Charge this work to the counter that limits how many timers one request fires.
+    tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - messages_left)
 
     has_delayed = row.delayed > 0 and not has_scanned_all
     if queue.running or row.waiting or has_delayed:
         tasks.set_timer(now, CLEAR, name)
     else:
-        row.clearing = ""
+        row.clearing = _NOT_CLEARING
         _restart_dispatcher(ledger, name)
 
 
@@ -92,7 +96,7 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
         rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count)
         for _, value in rows:
             delivery = Delivery.FromString(value)
-            queue.row.clearing = delivery.item + "\0"
+            queue.row.clearing = delivery.item + "\0"  # the lowest id after this one
             is_delayed = delivery.at != 0 and not delivery.is_behind
             if is_delayed and delivery.queue == queue.name:
                 tasks.ledger.withdraw(delivery)
@@ -112,5 +116,5 @@ def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
         return
     following = ledger.next_turn(delivery)
     if following is not None:
-        following.at = 0
+        following.at = 0  # without a delay
         ledger.offer(following, now)

@@ -36,7 +36,10 @@ def _refusal(reason: str) -> KvError:
 
 
 def dismiss(tasks: Lifecycle, request: TaskCancelRequest, now: int) -> "TaskState.ValueType":
-    """Delete a finished task, and return the state to report. Raises KvError."""
+    """Delete a finished task, and return the state to report. Raises KvError.
+
+    If the request has `if_state`, the task must be in that state. Otherwise it must have failed or been cancelled.
+    """
     id_ = request.id
     end = read_end(tasks.rows, request.id)
     if not tasks.is_known(id_):
@@ -67,6 +70,7 @@ def dismiss(tasks: Lifecycle, request: TaskCancelRequest, now: int) -> "TaskStat
 
 
 def _delete(tasks: Lifecycle, task: Task, end: TaskEnd, now: int) -> None:
+    """Delete a finished task, together with the timer that would have deleted it later."""
     if tasks.has_index:
         expiry = end.time + keep_ms(task, end.state) * MILLISECOND
         tasks.rows.drop(timer_row(expiry, end.timer))
@@ -84,6 +88,7 @@ def may_prune(rows: TaskRows, id_: str, end: TaskEnd) -> bool:
 
 def prune(tasks: Lifecycle, request: TasksPrune, now: int) -> None:
     """Prune the tasks that the leader has chosen, if they still qualify."""
+    # `large_bytes` is a running total of the large values that apply has read or written.
     bytes_limit = tasks.rows.large_bytes + PRUNED_BYTES_MAX
     for id_ in request.ids:
         if tasks.rows.large_bytes >= bytes_limit:
@@ -93,7 +98,7 @@ def prune(tasks: Lifecycle, request: TasksPrune, now: int) -> None:
             continue
         task = read_task(tasks.rows, id_)
         tasks.drop_journal(task, now)
-        if end.state == CANCELLED or is_generated_at(id_, task.submitted):
+        if end.state == CANCELLED or is_generated_at(id_, task.submitted):  # no program has chosen a generated id
             _delete(tasks, task, end, now)
         else:
             _keep_only_id(tasks, task, end)
@@ -101,12 +106,12 @@ def prune(tasks: Lifecycle, request: TasksPrune, now: int) -> None:
 
 def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd) -> None:
     """Strip a completed task of its data. The rows that remain keep its id taken."""
-    row = task.id.encode()
+    encoded_id = task.id.encode()
     tasks.delete_end(task, end)
-    size_before = tasks.rows.delete_large(TASKS + row, task.ByteSize())
+    size_before = tasks.rows.delete_large(TASKS + encoded_id, task.ByteSize())
     for name in ("payload", "headers", "trace_context", "on_failure"):
         task.ClearField(name)
-    tasks.rows.put_large(TASKS + row, task.SerializeToString())
+    tasks.rows.put_large(TASKS + encoded_id, task.SerializeToString())
     tasks.ledger.totals.bytes += task.ByteSize() - size_before
     tasks.ledger.usage.add(task.queue, task.ByteSize() - size_before)
 
@@ -114,4 +119,4 @@ def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd) -> None:
     end.prunable_bytes = 0
     end.is_pruned = True
     tasks.index_end(task.queue, task.id, end, is_kept=True)
-    tasks.rows.put_large(ENDS + row, end.SerializeToString())
+    tasks.rows.put_large(ENDS + encoded_id, end.SerializeToString())

@@ -2,6 +2,11 @@
 
 First, the tasks and schedules that are older than LEVEL_TASK_INDEX are added to the index and to the usage of their
 queues. Then the finished tasks that are older than LEVEL_FINISHED_LIMIT are counted (finished.py).
+
+Each phase scans two tables in the order of their row keys, which are a table's prefix and an id. Its cursor in the
+ledger's totals (`indexed_until`, `counted_until`) is the row key at which the next step begins. A step ends after
+STEP_ROWS rows, or once `rows.large_bytes`, a running total of the large values read and written, has grown by
+STEP_BYTES_MAX.
 """
 
 from typing import Final
@@ -19,7 +24,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSchedule,
     TasksIndex,
 )
-from kvstore.state.tasks.ledger.index import TASK_BYTES, listing_of, write_rows
+from kvstore.state.tasks.ledger.index import PRESENT, TASK_BYTES, listing_of, write_rows
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_options, read_task
 from kvstore.state.tasks.redirects import REDIRECTS, queue_in
@@ -60,35 +65,35 @@ def _count_finished(tasks: Lifecycle) -> None:
     """Count the next redirects, or after those the next finished tasks."""
     ledger = tasks.ledger
     bytes_limit = tasks.rows.large_bytes + STEP_BYTES_MAX
-    kind = ENDS if ledger.totals.counted_until >= ENDS else REDIRECTS
-    rows = tasks.rows.scan(max(ledger.totals.counted_until, kind), schema.after(kind), STEP_ROWS)
+    table = ENDS if ledger.totals.counted_until >= ENDS else REDIRECTS
+    rows = tasks.rows.scan(max(ledger.totals.counted_until, table), schema.after(table), STEP_ROWS)
     for row, value in rows:
         ledger.totals.counted_until = row + b"\0"
-        if kind == REDIRECTS:
+        if table == REDIRECTS:
             finished.count_row(ledger, row, queue_in(value), len(row + value))
         else:
-            _count_task(tasks, row[1:].decode())
+            _count_task(tasks, row.removeprefix(table).decode())
         if tasks.rows.large_bytes >= bytes_limit:
             return
     if len(rows) < STEP_ROWS:
-        ledger.totals.counted_until = ENDS if kind == REDIRECTS else finished.ALL_COUNTED
+        ledger.totals.counted_until = ENDS if table == REDIRECTS else finished.ALL_COUNTED
 
 
 def _count_task(tasks: Lifecycle, id_: str) -> None:
     end = read_end(tasks.rows, id_)
     if end is not None and end.listing:
-        finished.count_task(tasks.rows, tasks.ledger, read_options(tasks.rows, id_).queue, id_, end, 1)
+        finished.count_task(tasks.rows, tasks.ledger, read_options(tasks.rows, id_).queue, id_, end, sign=1)
 
 
 def _index_rows(tasks: Lifecycle, now: int) -> None:
     """Index the next tasks, or after those the next schedules."""
     totals = tasks.ledger.totals
     bytes_limit = tasks.rows.large_bytes + STEP_BYTES_MAX
-    kind = SCHEDULES if totals.indexed_until >= SCHEDULES else TASKS
-    rows = tasks.rows.scan(max(totals.indexed_until, kind), schema.after(kind), STEP_ROWS)
+    table = SCHEDULES if totals.indexed_until >= SCHEDULES else TASKS
+    rows = tasks.rows.scan(max(totals.indexed_until, table), schema.after(table), STEP_ROWS)
     for row, _value in rows:
-        if kind == TASKS:
-            _index_task(tasks, row[1:].decode(), now)
+        if table == TASKS:
+            _index_task(tasks, row.removeprefix(table).decode(), now)
         else:
             _count_schedule(tasks, row)
         totals.indexed_until = row + b"\0"
@@ -97,7 +102,7 @@ def _index_rows(tasks: Lifecycle, now: int) -> None:
 
     # A short page ends the scan. An empty one might never come, since new tasks may keep arriving.
     if len(rows) < STEP_ROWS and tasks.rows.large_bytes < bytes_limit:
-        totals.is_indexed = kind == SCHEDULES
+        totals.is_indexed = table == SCHEDULES
         totals.indexed_until = SCHEDULES
     tasks.ledger.write_totals()
 
@@ -110,6 +115,7 @@ def _count_schedule(tasks: Lifecycle, row: bytes) -> None:
 
 
 def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
+    """Give an older task a submission time, add it to its queue's usage, and write its rows in the index."""
     options = read_options(tasks.rows, id_)
     if options.submitted:
         return  # the task was indexed when it was created
@@ -121,14 +127,15 @@ def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
     end = read_end(tasks.rows, id_)
     delivery = tasks.ledger.find(id_)
     task = read_task(tasks.rows, id_)
-    size = task.ByteSize()
-    count_alias(tasks.rows, task, 1)
+    old_size = task.ByteSize()
+    count_alias(tasks.rows, task, change=1)
     task.submitted = _known_time(end, delivery) or now
     definition = task.SerializeToString()
     tasks.rows.put_large(TASKS + id_.encode(), definition)
-    tasks.ledger.totals.bytes += len(definition) - size
+    tasks.ledger.totals.bytes += len(definition) - old_size
     tasks.ledger.usage.add(queue, len(definition) + TASK_BYTES)
 
+    # The listing is kept with the task's state, so that its index rows can be found without its definition.
     listing = listing_of(task, len(definition), task.submitted)
     if task.is_workflow:
         tasks.journals.count_in(id_, queue)
@@ -140,10 +147,10 @@ def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
         delivery.listing = listing
         tasks.ledger.write(delivery)
         tasks.ledger.usage.add(queue, delivery.error_bytes)
-        if not delivery.holder:
-            write_rows(tasks.rows, listing, queue, id_, DELAYED if delivery.at else WAITING, b"")
-    else:
-        write_rows(tasks.rows, listing, queue, id_, BLOCKED, b"")
+        if not delivery.holder:  # a running task has no rows in the index
+            write_rows(tasks.rows, listing, queue, id_, DELAYED if delivery.at else WAITING, PRESENT)
+    else:  # the final task of a group, which waits for the others
+        write_rows(tasks.rows, listing, queue, id_, BLOCKED, PRESENT)
 
 
 def _index_message(tasks: Lifecycle, id_: str, message: Task) -> None:
@@ -152,7 +159,7 @@ def _index_message(tasks: Lifecycle, id_: str, message: Task) -> None:
     if end is None or end.state != FAILED:
         return
     if not end.listing:
-        end.listing = listing_of(message, 0, end.time)
+        end.listing = listing_of(message, size=0, submitted=end.time)
         tasks.index_end(message.queue, id_, end)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
 

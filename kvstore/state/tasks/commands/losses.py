@@ -43,6 +43,7 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
 
     task = read_options(tasks.rows, delivery.item)
     was_suspect = is_suspect(delivery)
+    # The worker had to report the start before running this task, and has not reported it.
     if delivery.awaits_start and needs_start(task, was_suspect):
         delivery.attempt -= 1  # the attempt has certainly not run
     elif was_suspect or runs_at_most_once(task):
@@ -50,7 +51,7 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
         return
     else:
         delivery.losses += 1
-        delivery.excused += 1
+        delivery.excused += 1  # this attempt uses up no retry
         tasks.set_error(delivery, WORKER_GONE)
-    delivery.at = 0
+    delivery.at = 0  # without a delay
     tasks.ledger.offer(delivery, now)

@@ -30,36 +30,39 @@ def retry(tasks: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> b
     if not tasks.is_known(id_):
         raise NO_TASK.fresh()
     task = read_options(tasks.rows, id_)
-    end = read_end(tasks.rows, id_)
-    head = tasks.journals.head(id_) if task.is_workflow else None
+    outcome = read_end(tasks.rows, id_)
+    journal_head = tasks.journals.head(id_) if task.is_workflow else None
 
+    # `from_entry` is the number of the journal entry from which a workflow runs again, or 0 for an ordinary retry.
     is_rerun = request.from_entry != 0 and tasks.has_run_status
     if is_rerun:
-        _check_rerun(tasks, task, end, head, request.from_entry)
-    if end is None:
-        return b""  # the task has already been retried
-    if end.state == DONE and not is_rerun:
+        _check_rerun(tasks, task, outcome, journal_head, request.from_entry)
+    if outcome is None:
+        return b""  # an empty response: the task is unfinished, so there is nothing to retry
+    if outcome.state == DONE and not is_rerun:
         raise NOT_RETRYABLE.fresh()
     queue = tasks.ledger.queues.get(task.queue)
     if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()
 
-    tasks.delete_end(task, end)
+    tasks.delete_end(task, outcome)
     response = TaskRetryResponse()
-    if head is not None:
-        response.has_compensated = head.has_compensated and end.state != DONE
-        head.is_cancelled = False
-        head.has_compensated = False
+    if journal_head is not None:
+        # Tell the caller whether the run has undone steps, and resume the run through an entry in its journal.
+        response.has_compensated = journal_head.has_compensated and outcome.state != DONE
+        journal_head.is_cancelled = False
+        journal_head.has_compensated = False
         entry = JournalEntry(kind=JournalEntry.RESUME, user=user)
         if is_rerun:
             entry.numbers.append(request.from_entry)
-        tasks.notify(id_, head, entry, now)
+        tasks.notify(id_, journal_head, entry, now)
     _requeue(tasks, task, now)
     return response.SerializeToString()
 
 
 def _requeue(tasks: Lifecycle, task: Task, now: int) -> None:
     """Return a retried task to its group and to its queue, with its unique key if that is free."""
+    # A group that allows failures has counted this task as finished. Its final task (`then`) must wait for it again.
     if task.then and tasks.counts_failure(task.id, task.then):
         tasks.groups.one_retried(task.then)
 
@@ -69,22 +72,26 @@ def _requeue(tasks: Lifecycle, task: Task, now: int) -> None:
         else:
             task.unique_key = ""  # another task owns the key now, and keeps it
 
-    if tasks.groups.left(task.id) is None:
-        tasks.offer(task, now, now)
-    else:
+    waits_for_group = tasks.groups.left(task.id) is not None
+    if waits_for_group:
         tasks.block(task)
+    else:
+        tasks.offer(task, now, at=now)
 
 
-def _check_rerun(tasks: Lifecycle, task: Task, end: TaskEnd | None, head: JournalHead | None, number: int) -> None:
-    if head is None:
+def _check_rerun(
+    tasks: Lifecycle, task: Task, outcome: TaskEnd | None, journal_head: JournalHead | None, from_entry: int
+) -> None:
+    """Raise KvError unless the task is a workflow run that can run again from this entry of its journal."""
+    if journal_head is None:
         raise no_journal(tasks.rows, task.id).fresh()
 
     has_dependents = task.HasField("parent") or is_in_group(task)
-    if end is None:
+    if outcome is None:
         problem = "has not finished; cancel it first"
-    elif number > head.last:
-        problem = f"has no entry {number}"
-    elif end.state == DONE and has_dependents:
+    elif from_entry > journal_head.last:
+        problem = f"has no entry {from_entry}"
+    elif outcome.state == DONE and has_dependents:
         problem = "has completed, and its parent or its group has already counted it"
     else:
         return

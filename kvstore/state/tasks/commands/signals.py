@@ -18,7 +18,11 @@ from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIG
 
 
 def check(tasks: Lifecycle, group: WriteGroup, submitted: Sequence[Task], succeeded: bool, ops: list[AnyOp]) -> None:
-    """Raise KvError unless all signals can be sent. The request creates the `submitted` tasks if it has `succeeded`."""
+    """Raise KvError unless all signals among `ops` can be sent. Also replaces their ids by the stored ids of the runs.
+
+    `succeeded` says whether the txn's compares hold. Only then does the request create the `submitted` tasks, which may
+    receive signals too.
+    """
     signals = signals_in(ops)
     if not signals:
         return
@@ -36,7 +40,7 @@ def check(tasks: Lifecycle, group: WriteGroup, submitted: Sequence[Task], succee
 
     for id_, run_signals in by_run.items():
         if id_ not in created:
-            head = _open_journal(tasks, group, id_)
+            head = _journal_to_signal(tasks, group, id_)
         elif created[id_].is_workflow:
             head = JournalHead()
         else:
@@ -50,6 +54,7 @@ def _resolve_ids(tasks: Lifecycle, group: WriteGroup, signals: list[SignalReques
     for signal in signals:
         if signal.is_exact or signal.id in submitted_ids:
             continue
+        # An explicit `is_exact=False` asks to refuse an id that matches runs in several queues.
         must_be_unique = signal.HasField("is_exact")
         signal.id = id_to_change(tasks.rows, group.auth.table, group.user, signal.id, must_be_unique)
 
@@ -65,7 +70,7 @@ def _check_room(id_: str, head: JournalHead, signals: list[SignalRequest]) -> No
         )
 
 
-def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
+def _journal_to_signal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
     """Return the head of a journal to which the request's user may add a signal. Raises KvError."""
     queue = queue_of(tasks.rows, id_)
     if queue is None:
@@ -86,7 +91,7 @@ def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
 
     # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
     if group.quotas is not None and not _is_suspended(tasks, id_):
-        check_new(tasks, group, [Task(queue=queue)])
+        check_new(tasks, group, [Task(queue=queue)])  # a signal is admitted if a new task would be
     level7_quotas.hold_back(tasks, group, [queue], level7_quotas.RESERVE_SHARE)
     return head
 

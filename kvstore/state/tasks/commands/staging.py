@@ -6,6 +6,15 @@
 The parts are stored where no worker or reader sees them, and the arrival of the last one commits the group. Its tasks
 are then created one part at a time, so that no entry takes long. The submitter requests these steps, and a timer takes
 over if it does not. The same timer discards the parts of a submitter that stopped before the last one.
+
+The first task of the first part is the group's *final task*, which waits for all others. A StagedGroup has:
+
+    size           the number of tasks in the whole group
+    stored         how many of them have arrived
+    taken          how many of those have been created or discarded
+    id             the id of the final task; empty until the first part has been taken
+    queue          the final task's queue; once that task exists, the group's serial is appended to identify the group
+    is_discarded   whether the remaining parts are dropped instead of created
 """
 
 from collections.abc import Sequence
@@ -43,7 +52,8 @@ _OFFSET: Final = Struct(">I")
 def submit_part(tasks: Lifecycle, group: WriteGroup, request: TaskSubmitRequest, user: str) -> bytes | KvError | None:
     """Store a part of a group, or create the tasks of a committed group's next part.
 
-    Returns None if the part is not the first and no earlier part is stored.
+    A request without tasks only asks for the next part to be created.
+    Returns the encoded response, or None if the part is not the first and no earlier part is stored.
     """
     # The key includes the user, so that no user can add to another user's group.
     key = blake2b(f"{user}\0{request.part.group}".encode(), digest_size=16).hexdigest()
@@ -73,7 +83,7 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, request: TaskSubmitRequest,
         has_advanced = _take_part(tasks, key, staged, isolates, group.entry_time)
     _write(tasks, key, staged, has_advanced, group.entry_time)
     if _is_abandoned(staged):
-        return NO_ROOM
+        return NO_ROOM  # not raised, since a request that raises must have changed nothing
 
     response = TaskSubmitResponse(repeated=is_repeated, group=staged.id)
     if has_advanced:
@@ -92,7 +102,7 @@ def _store_part(tasks: Lifecycle, key: str, staged: StagedGroup, part: Sequence[
     encoded = TaskSubmitRequest(tasks=part).SerializeToString()
     tasks.rows.put_large(_part_row(key, staged.stored), encoded)
     tasks.note_if_empty()
-    _count(tasks, staged, part, 1)
+    _count_usage(tasks, staged, part, sign=1)
     tasks.ledger.totals.bytes += len(encoded) + TASK_BYTES * len(part)
     staged.stored += len(part)
     if tasks.has_finished_limit:
@@ -109,7 +119,7 @@ def _check_ids(tasks: Lifecycle, key: str, request: TaskSubmitRequest, isolates:
 
     if not any(map(exists, request.tasks)):
         return
-    encoded = tasks.rows.get_large(_part_row(key, 0))
+    encoded = tasks.rows.get_large(_part_row(key, offset=0))
     first_part = request if encoded is None else TaskSubmitRequest.FromString(encoded)
     final_task = first_part.tasks[0]
     if not exists(final_task):
@@ -120,7 +130,7 @@ def timer_fired(tasks: Lifecycle, key: str, now: int) -> None:
     """Create or discard the group's next part, or delete its row if no part is left."""
     staged = _read(tasks, key)
     assert staged is not None, f"the timer of the staged group {key} has outlived it"
-    staged.timer = b""
+    staged.timer = b""  # the caller has deleted the timer's row
     if staged.taken == staged.stored:
         tasks.rows.put(STAGED_GROUPS + key.encode(), None)
         return
@@ -138,6 +148,7 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
     if encoded is None:
         return False
     part = TaskSubmitRequest.FromString(encoded).tasks
+    # Charge this work to the counter that limits how many timers one request fires.
     tasks.rows.large_bytes += STEP_BYTES * len(part)
 
     if staged.id and tasks.group_identity(staged.id) != staged.queue:
@@ -145,10 +156,10 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
     has_room = all(has_room_later(tasks.ledger, task.queue) for task in part)
     if not has_room and not staged.is_discarded:
         if staged.id:
-            return False
+            return False  # some tasks exist already, so the rest must wait for room
         staged.is_discarded = True
 
-    _count(tasks, staged, part, -1)
+    _count_usage(tasks, staged, part, sign=-1)
     # The parts that arrived at an earlier feature level have reserved nothing.
     reserved = min(sum(map(failure_bytes, part)), staged.reserved_bytes)
     _reserve(tasks, staged, -reserved)
@@ -161,11 +172,12 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
 
 
 def _reserve(tasks: Lifecycle, staged: StagedGroup, size: int) -> None:
+    """Reserve space for what the failures of the staged tasks may add. A negative `size` releases it."""
     staged.reserved_bytes += size
     tasks.ledger.totals.bytes += size
 
 
-def _count(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], sign: int) -> None:
+def _count_usage(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], sign: int) -> None:
     """Add a part to the usage of its queues, or with a `sign` of -1 subtract it."""
     if not staged.is_counted:
         return
@@ -174,6 +186,7 @@ def _count(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], sign: in
 
 
 def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolates: bool, now: int) -> None:
+    """Create the tasks of a part. `isolates` says whether ids that other queues have taken are replaced."""
     if isolates:
         for task in part:
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
@@ -183,13 +196,14 @@ def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolate
     if staged.is_discarded:
         return
     for task in part:
+        # Every task but the final one names the final task.
         task.then = "" if task.waits_for else staged.id
-    taken_ids = [task.id for task in part if tasks.is_known(task.id)]
+    conflicting_ids = [task.id for task in part if tasks.is_known(task.id)]
     tasks.create_all(part, now)
     if not staged.taken:
         staged.queue += tasks.groups.serial(staged.id)
-    if taken_ids:
-        _fail_final_task(tasks, staged.id, taken_ids[0], now)
+    if conflicting_ids:
+        _fail_final_task(tasks, staged.id, conflicting_ids[0], now)
 
 
 def _fail_final_task(tasks: Lifecycle, id_: str, taken_id: str, now: int) -> None:

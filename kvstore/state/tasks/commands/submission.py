@@ -1,6 +1,10 @@
 """Submitting tasks, together with a transaction. A request that is sent again creates nothing twice.
 
 r DIGEST                                   a receipt: a request with these task ids has run its transaction
+
+`submitted` stands for all tasks of a request, and `new` for those whose ids are free. In a group, the final task has
+`waits_for`, and the others name it in `then`. The flags `tasks.has_*` say which feature levels apply, since old entries
+must be replayed by their old rules.
 """
 
 from collections.abc import Sequence
@@ -40,9 +44,9 @@ async def submit(
 ) -> bytes | KvError:
     """Create the request's tasks together with its txn. Returns the encoded response. Raises KvError."""
     if tasks.has_delivery and request.HasField("part"):
-        staged = submit_part(tasks, group, request, user)
-        if staged is not None:
-            return staged
+        part_response = submit_part(tasks, group, request, user)
+        if part_response is not None:
+            return part_response
         # No earlier part is stored. That is valid only if the group was started at a lower feature level, which created
         # each part's tasks immediately. In that case the group's final task must already exist.
         if not tasks.is_known(request.tasks[0].then):
@@ -61,14 +65,14 @@ async def submit(
         if txn_of(request) is not None and any(map(tasks.unique_key_owner, new)):
             # A task's unique key is taken, so that task will not be created. Skip the txn too: without the new task, a
             # retry of this request could not be detected and would run the txn again.
-            return with_txn(response, txn_field(request, b""))
+            return with_txn(response, txn_field(request, body=b""))
 
     limited = _limited_by_quotas(tasks, group, request, new)
     tasks.groups.check(new)
     if len(new) < len(request.tasks):
         _check_new_groups(tasks, request.tasks, new)
 
-    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, "", limited)
+    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, queue="", new=limited)
     if succeeded:
         response.ids.extend(_create(tasks, request.tasks, new, group.entry_time))
     signals.send(tasks, group, ops)
@@ -121,7 +125,7 @@ def _new_tasks(tasks: Lifecycle, request: TaskSubmitRequest) -> Sequence[Task]:
         return request.tasks
 
     new = unknown_tasks(tasks.is_duplicate, _without_known_groups(tasks, request.tasks))
-    receipt = _receipt(tasks, request)
+    receipt = _receipt_name(tasks, request)
     has_receipt = receipt != "" and tasks.rows.get(_RECEIPTS + receipt.encode()) is not None
     if has_receipt and any(map(tasks.is_duplicate, request.tasks)):
         return []
@@ -166,7 +170,7 @@ def _repeated_ids(tasks: Lifecycle, submitted: Sequence[Task]) -> list[str]:
     return ids
 
 
-def _receipt(tasks: Lifecycle, request: TaskSubmitRequest) -> str:
+def _receipt_name(tasks: Lifecycle, request: TaskSubmitRequest) -> str:
     """Return the name under which to record that the request's txn has run, or "" if no record is needed.
 
     A retry is normally recognised because all its task ids exist. A task with a short retention may already be deleted
@@ -184,7 +188,7 @@ def _receipt(tasks: Lifecycle, request: TaskSubmitRequest) -> str:
 
 
 def _store_receipt(tasks: Lifecycle, request: TaskSubmitRequest, now: int) -> None:
-    receipt = _receipt(tasks, request)
+    receipt = _receipt_name(tasks, request)
     if receipt:
         tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
         tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
@@ -201,6 +205,7 @@ def check_replaced(tasks: Lifecycle, submitted: Sequence[Task]) -> None:
     count = 0
     for task in submitted:
         if tasks.replaces(task):
+            # A large definition is stored in pieces, so a full first piece shows that it is large.
             first_piece = tasks.rows.get(TASKS + task.id.encode()) or b""
             if len(first_piece) == PIECE_BYTES:
                 count += 1

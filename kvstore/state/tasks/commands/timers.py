@@ -1,6 +1,10 @@
 """Firing timers: delayed tasks, schedules, timeouts, and the deletion of finished tasks.
 
 Apply has no clock. The leader finds the timers that are due and proposes them (server/tasks/timers.py).
+
+A timer is a row. Its key (`timer`) has the due time and a unique number. Its value is one byte for the kind, followed
+by the id of a task or the name of whatever else the timer is for. A task stores the number of its current timer, so an
+outdated timer is recognised when it fires.
 """
 
 from collections.abc import Callable, Sequence
@@ -56,6 +60,8 @@ KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postpone
 # Maximum bytes of payloads and results to read and write while firing the timers of one request. The remaining timers
 # wait until the leader proposes them again. The limit applies from LEVEL_ISOLATION on.
 DUE_BYTES_MAX: Final = 16 << 20
+_KIND_BYTES: Final = 1
+_SKIPPED: Final = ""  # in place of a task id: a schedule's run has created no task
 
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
@@ -83,8 +89,8 @@ def fire(tasks: Lifecycle, group: WriteGroup, due: TasksDue) -> None:
             continue
         tasks.rows.drop(timer)
 
-        kind = value[:1]
-        id_ = value[1:].decode()
+        kind = value[:_KIND_BYTES]
+        id_ = value[_KIND_BYTES:].decode()
         if kind == DELIVERY:
             tasks.ledger.due(timer, id_, now)
         elif kind == DELETE:
@@ -92,19 +98,20 @@ def fire(tasks: Lifecycle, group: WriteGroup, due: TasksDue) -> None:
         elif kind == LATE:
             _start_timed_out(tasks, id_, timer_number(timer), now)
         elif kind == schedules.TIMER:
-            _scheduled(tasks, group, timer, id_, due)
-        elif kind in _BY_NAME:
-            _BY_NAME[kind](tasks, id_, now)
+            _run_schedule(tasks, group, timer, id_, due)
+        elif kind in _SIMPLE_HANDLERS:
+            _SIMPLE_HANDLERS[kind](tasks, id_, now)
 
     if tasks.has_delivery and not tasks.has_index:
         _expire_early(tasks, due.early, bytes_limit, now)
     for token in due.tokens:
         _run_timed_out(tasks, token, now)
     for queue in due.queues:
-        tasks.ledger.touch(queue)
+        tasks.ledger.touch(queue)  # a limit had blocked this queue; have it examined for assignments again
 
 
 def _run_timed_out(tasks: Lifecycle, token: int, now: int) -> None:
+    """Fail a running attempt if its run timeout has passed. `delivery.at` is that time, or 0 without a timeout."""
     delivery = tasks.ledger.held.get(token)
     if delivery is not None and 0 < delivery.at <= now:
         tasks.cancelled.append((delivery.holder, token))
@@ -120,14 +127,14 @@ def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], bytes_limit: int, n
         value = tasks.rows.get(timer)
         if value is not None and may_expire_early(tasks.rows, value):
             tasks.rows.drop(timer)
-            _delete_finished(tasks, value[1:].decode(), timer, now)
+            _delete_finished(tasks, value[_KIND_BYTES:].decode(), timer, now)
 
 
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
     if not timer_value.startswith(DELETE):
         return False
-    id_ = timer_value[1:].decode()
+    id_ = timer_value[_KIND_BYTES:].decode()
     if not has_finished(rows, id_) or is_unsuccessful(rows, id_):
         return False
     task = read_options(rows, id_)
@@ -139,13 +146,13 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
 def deletes_dead_letter(rows: TaskRows, timer: bytes, value: bytes) -> bool:
     if not value.startswith(DELETE):
         return False
-    end = read_unsuccessful_end(rows, value[1:].decode())
+    end = read_unsuccessful_end(rows, value[_KIND_BYTES:].decode())
     if end is None:
         return False
     return end.state == FAILED and end.timer == timer_number(timer)
 
 
-def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due: TasksDue) -> None:
+def _run_schedule(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due: TasksDue) -> None:
     """Create the task of a schedule that is due, or count the run as skipped."""
     run = tasks.schedules.due(timer, name, due.next[name])
     if run is None:
@@ -160,7 +167,7 @@ def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due
     is_full = due.is_full or level7_quotas.is_held_back(tasks, group, task.queue)
     may_skip = tasks.has_delivery and not is_job_queue(task.queue)  # a full store still runs backups
     if is_full and may_skip:
-        id_ = ""
+        id_ = _SKIPPED
     elif is_repeated:
         id_ = task.id
     else:
@@ -169,6 +176,7 @@ def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due
 
 
 def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
+    """Delete a task whose retention has passed, or postpone that while its group needs it."""
     end = read_end(tasks.rows, id_)
     if end is None or timer != timer_row(timer_time(timer), end.timer):
         return  # the task was retried in the meantime
@@ -182,6 +190,7 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
 
 
 def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
+    """Fail a task that has never started, if `number` is still the timer of its start timeout (`late`)."""
     delivery = tasks.ledger.find(id_)
     if delivery is None or delivery.task.late != number:
         return
@@ -194,7 +203,7 @@ def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
 def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
     delivery = tasks.ledger.find(id_)
     assert delivery is not None, f"the deadline of the task {id_} has outlived it"
-    delivery.task.deadline = b""
+    delivery.task.deadline = b""  # `fire` has already deleted the timer's row
     seconds = read_options(tasks.rows, id_).deadline_ms / 1000
     error = f"the task was not done within its deadline of {seconds:g} s"
     if delivery.task.error:
@@ -210,7 +219,7 @@ def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
 
 
 # Handlers of the timers that need only the name stored in the timer and the entry's time.
-_BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
+_SIMPLE_HANDLERS: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     CLEAR: continue_clearing,
     DEADLINE: _deadline_passed,
     GROUP_FAILED: Lifecycle.fail_group,

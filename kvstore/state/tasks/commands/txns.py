@@ -21,7 +21,8 @@ _KEYS_TXN_TAG: Final = b"\x7a"
 
 async def run_signals(tasks: Lifecycle, group: WriteGroup, request: AnyTxn, responds: bool) -> AppliedResult | KvError:
     """Run a txn that comes without tasks, but may send signals. Raises KvError."""
-    outcome = await txn(group, request, responds, partial(signals.check, tasks, group, ()))
+    no_tasks: Sequence[Task] = ()
+    outcome = await txn(group, request, responds, partial(signals.check, tasks, group, no_tasks))
     if signals.send(tasks, group, outcome.ops):
         tasks.match(group.entry_time)
     return outcome.result
@@ -39,6 +40,8 @@ async def run_txn(
 
     Returns whether its compares held, the encoded txn field of the response, and the operations that have run. The
     caller passes those to `signals.send` once it has created the request's tasks.
+
+    `queue` is the queue of the task that the request completes, or "". `responds` says whether a response is needed.
     """
     txn_request = txn_of(request)
     if txn_request is None:
@@ -60,6 +63,7 @@ def _check(
     succeeded: bool,
     ops: list[AnyOp],
 ) -> None:
+    """Raise KvError if the tasks or the signals would be refused. The txn calls this before it writes anything."""
     if succeeded:
         check_new(tasks, group, new)
     signals.check(tasks, group, submitted, succeeded, ops)

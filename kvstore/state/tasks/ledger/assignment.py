@@ -25,6 +25,16 @@ may depend on what happens to be cached.
     o WORKER                      -> LedgerHolder
     q QUEUE                       -> LedgerQueue
     n                             -> LedgerTotals
+
+A Delivery is the record of one item. Two of its fields depend on the item's state:
+
+                 `number`                   `at`
+    waiting      its rank in the queue      0
+    delayed      the number of its timer    when it becomes ready
+    held         its fencing token          when its run timeout (`hold_ms`) expires, or 0
+
+`holder` is the worker, or 0. `is_behind` says that the item waits for a predecessor with its ordering key, and
+`listing` locates its rows in the index of tasks (index.py).
 """
 
 from collections.abc import Iterable
@@ -34,7 +44,7 @@ from typing import Final, final
 
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
-from kvstore.state.tasks.ledger.index import is_run, write_rows
+from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, is_run, write_rows
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
 from kvstore.state.tasks.ledger.usage import FINISHED, SCHEDULE_COUNTS, Usage
@@ -60,17 +70,18 @@ def _worker_row(worker: int) -> bytes:
     return _WORKERS + _ID.pack(worker)
 
 
-def _deadline(delivery: Delivery, now: int) -> int:
+def _run_deadline(delivery: Delivery, now: int) -> int:
     return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
 
 
 def _set_holder(delivery: Delivery, worker: Worker, now: int) -> None:
+    """Give the item to a worker. Its run timeout begins now, unless the worker will report the start."""
     delivery.holder = worker.id
     if worker.row.reports_starts:
         delivery.awaits_start = True
         delivery.at = 0
     else:
-        delivery.at = _deadline(delivery, now)
+        delivery.at = _run_deadline(delivery, now)
 
 
 @final
@@ -79,22 +90,23 @@ class Ledger:
         self._rows = rows
         self._starts_left = _NO_LIMIT
         self._held_max = _NO_LIMIT
-        self.load()
+        self.load()  # sets all other attributes; it runs again when a snapshot replaces the rows
 
     def limit(self, starts: int, held: int) -> None:
         """Allow at most `starts` more assignments. Once `held` tasks are running, cap each queue at SHARE tasks."""
         self._starts_left = starts
         self._held_max = held
 
-    def _has_share(self, queue: Queue) -> bool:
+    def _is_within_running_limit(self, queue: Queue) -> bool:
         return len(self.held) < self._held_max or queue.running < SHARE
 
     def _may_start(self, queue: Queue, now: int) -> bool:
+        """Whether the queue may assign an item now. If only a global limit prevents it, note that for `opened`."""
         if not queue.is_open(now):
             return False
-        if self._starts_left and self._has_share(queue):
+        if self._starts_left and self._is_within_running_limit(queue):
             return True
-        self._is_behind = True
+        self._may_have_hit_limit = True
         return False
 
     def load(self) -> None:
@@ -106,32 +118,32 @@ class Ledger:
         self.schedule_counts = Usage(self._rows, SCHEDULE_COUNTS)
         self.queues: dict[str, Queue] = {}
         self.workers: dict[int, Worker] = {}
-        self.held: dict[int, Delivery] = {}
+        self.held: dict[int, Delivery] = {}  # by fencing token
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
         self.flushed_queues: set[str] = set()  # the queues whose rows were written since the caller last reset this
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # the queues whose rows `flush` must write
         self._dirty_workers: set[int] = set()
-        self._is_behind = True  # whether a global limit (see `limit`) may have held back a task
+        self._may_have_hit_limit = True  # whether a global limit (see `limit`) may have held back a task
         self.sources: dict[str, Subscription] = {}  # by queue
 
         for row, value in all_rows(self._rows, _QUEUES):
-            name = row[1:].decode()
+            name = row.removeprefix(_QUEUES).decode()
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
                 self.sources[name] = self.queues[name].row.source
         # The queues whose subscription was added, removed or changed since the caller last reset this set.
         self.changed_sources = set(self.sources)
-        self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
+        self._rate_limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
         self._load_workers()
 
     def _load_workers(self) -> None:
         for row, value in all_rows(self._rows, _WORKERS):
-            id_ = _ID.unpack(row[1:])[0]
+            (id_,) = _ID.unpack(row.removeprefix(_WORKERS))
             self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
         for row, _ in all_rows(self._rows, HELD):
-            delivery = self.read(self._rows, row[1:].decode())
+            delivery = self.read(self._rows, row.removeprefix(HELD).decode())
             assert delivery is not None, f"a held item has no delivery: {row!r}"
             self.held[delivery.number] = delivery
             self.workers[delivery.holder].held[delivery.number] = delivery
@@ -139,7 +151,7 @@ class Ledger:
         for worker in self.workers.values():
             for name in worker.queues:
                 self._queue(name).listeners += 1
-            self._list(worker)
+            self._add_to_free_lists(worker)
 
     def _queue(self, name: str) -> Queue:
         """Return a queue, creating it in memory if needed. Commands must use `touch`, which also persists the queue."""
@@ -149,6 +161,7 @@ class Ledger:
         return queue
 
     def next_number(self) -> int:
+        """Draw from the one counter that numbers fencing tokens, timers and waiting items."""
         number = self.totals.number = self.totals.number + 1
         return number
 
@@ -188,7 +201,7 @@ class Ledger:
         if delivery.at > now:
             queue.row.delayed += 1
             self._rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
-            self._index(delivery, DELAYED, b"")
+            self._index(delivery, DELAYED, PRESENT)
             self.write(delivery)
             return
 
@@ -204,7 +217,7 @@ class Ledger:
                 return
 
         queue.add_waiting(self._rows, delivery)
-        write_rows(self._rows, delivery.listing, queue.name, delivery.item, WAITING, b"")
+        write_rows(self._rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
         self.write(delivery)
 
     def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
@@ -230,7 +243,7 @@ class Ledger:
             worker = self._next_worker(queue)
             if worker is None:
                 break
-            if not self._starts_left or not self._has_share(queue):
+            if not self._starts_left or not self._is_within_running_limit(queue):
                 break
             if worker.id not in tails:
                 tail = Delivery(hold_ms=hold_ms, since=now)
@@ -283,10 +296,10 @@ class Ledger:
         elif delivery.at:
             queue.row.delayed -= 1
             self._rows.drop(timer_row(delivery.at, delivery.number))
-            self._index(delivery, DELAYED, None)
+            self._index(delivery, DELAYED, ABSENT)
         else:
             queue.remove_waiting(self._rows, delivery)
-            self._index(delivery, WAITING, None)
+            self._index(delivery, WAITING, ABSENT)
         self._rows.put(DELIVERIES + delivery.item.encode(), None)
 
     def due(self, timer: bytes, item: str, now: int) -> None:
@@ -297,7 +310,7 @@ class Ledger:
         if timer != timer_row(delivery.at, delivery.number):
             return  # the item has been offered again since the timer was set
         self._touch(delivery.queue).row.delayed -= 1
-        self._index(delivery, DELAYED, None)
+        self._index(delivery, DELAYED, ABSENT)
         self.offer(delivery, now)
 
     def next_since(self, queue: Queue) -> int:
@@ -338,7 +351,7 @@ class Ledger:
         worker.capacity = capacity
         for name in worker.queues:
             self._touch(name).listeners += 1
-        self._free(worker)
+        self._mark_freed(worker)
 
     def leave(self, id_: int) -> list[Delivery]:
         """Remove a worker. Settles and returns the items that it held."""
@@ -356,7 +369,7 @@ class Ledger:
         delivery = self.held.get(token)
         if delivery is not None and delivery.awaits_start:
             delivery.awaits_start = False
-            delivery.at = _deadline(delivery, now)
+            delivery.at = _run_deadline(delivery, now)
             self.write(delivery)
 
     def settle(self, token: int) -> Delivery:
@@ -364,17 +377,17 @@ class Ledger:
         delivery = self.held.pop(token)
         worker = self.workers[delivery.holder]
         del worker.held[token]
-        self._free(worker)
+        self._mark_freed(worker)
         self._touch(delivery.queue).running -= 1
         item = delivery.item.encode()
         self._rows.put(HELD + item, None)
         self._rows.put(DELIVERIES + item, None)
         return delivery
 
-    def _free(self, worker: Worker) -> None:
+    def _mark_freed(self, worker: Worker) -> None:
         self._freed[worker.id] = worker
         self._dirty_workers.add(worker.id)
-        self._list(worker)
+        self._add_to_free_lists(worker)
 
     def overdue(self, now: int) -> list[int]:
         """Return the tokens of the attempts whose run timeout has expired."""
@@ -382,12 +395,12 @@ class Ledger:
 
     def opened(self, now: int) -> list[str]:
         """Return the queues that were blocked by a rate limit or a global limit but can now assign a task."""
-        queues = self.queues if self._is_behind else self._limited
+        queues = self.queues if self._may_have_hit_limit else self._rate_limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
         ready = [queue for queue in waiting if self._next_worker(queue) is not None]
         if not ready:
-            self._is_behind = False
-        return [queue.name for queue in ready if self._has_share(queue)][:_OPENED_MAX]
+            self._may_have_hit_limit = False
+        return [queue.name for queue in ready if self._is_within_running_limit(queue)][:_OPENED_MAX]
 
     def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
         token = self.next_number()
@@ -401,10 +414,12 @@ class Ledger:
                 delivery.started = now
         _set_holder(delivery, worker, now)
         if queue.row.rate:
+            # `next` is the time at which the rate limit allows the next start.
             queue.row.next = max(queue.row.next, now) + queue.interval
         self._hold(delivery, delivery.SerializeToString(), delivery.item.encode(), token, queue, worker)
 
     def _hold(self, delivery: Delivery, encoded: bytes, item: bytes, token: int, queue: Queue, worker: Worker) -> None:
+        """Record an assignment, in memory and in the rows. `encoded` is the serialized `delivery`."""
         self._starts_left -= 1
         self.held[token] = worker.held[token] = delivery
         self._rows.put(HELD + item, b"")
@@ -447,9 +462,9 @@ class Ledger:
                     break
                 self._assign_first(queue, free_worker, now)
             if queue.row.rate:
-                self._limited[name] = queue
-            elif self._limited:
-                self._limited.pop(name, None)
+                self._rate_limited[name] = queue
+            elif self._rate_limited:
+                self._rate_limited.pop(name, None)
             if not queue.listeners and queue.is_unused:
                 del self.queues[name]
             self._dirty_queues.add(name)
@@ -467,7 +482,7 @@ class Ledger:
         delivery = self.read(self._rows, item)
         assert delivery is not None, f"a waiting item has no delivery: {item}"
         self._touched[queue.name] = queue
-        write_rows(self._rows, delivery.listing, queue.name, item, WAITING, None)
+        write_rows(self._rows, delivery.listing, queue.name, item, WAITING, ABSENT)
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
@@ -482,7 +497,7 @@ class Ledger:
                 best = queue
         return best
 
-    def _list(self, worker: Worker) -> None:
+    def _add_to_free_lists(self, worker: Worker) -> None:
         """If the worker has capacity, add it to the free list of its queues. `_next_worker` drops stale entries."""
         if worker.has_room:
             for name in worker.queues:

@@ -7,7 +7,9 @@ workflow runs. The rows that share everything before the time are a *series*, an
 (services/tasks/search.py). A running task has no rows, because the ledger has it in memory; so a task that starts at
 once is written to the index only when it finishes. A subscription's message is indexed only while it is a dead letter.
 
-A task's *listing* has all that is needed to move its rows without reading its definition.
+A task's *listing* has all that is needed to move its rows without reading its definition:
+
+    inverted submission time (8 bytes), prunable bytes (4 bytes), selections (5 bytes each)
 """
 
 from functools import lru_cache
@@ -23,16 +25,18 @@ from kvstore.state.tasks.timer_rows import NEVER
 TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
 PRUNABLE: Final = 8  # in the index, this is added to the state of the tasks that may be pruned
 
-ALL: Final = b"a\0\0\0\0"  # selections
+ALL: Final = b"a\0\0\0\0"  # a selection is a letter and a hash of four bytes, which is zero where none is needed
 WORKFLOWS: Final = b"w\0\0\0\0"
 BY_NAME: Final = b"n"  # a hash follows
 BY_PARENT: Final = b"p"
 
 TIME: Final = Struct(">Q")
+PRESENT: Final = b""  # the `value` with which `write_rows` adds rows
+ABSENT: Final[bytes | None] = None  # the `value` with which it removes them
 _HASH: Final = Struct(">I")
 _HEAD: Final = Struct(">QI")  # of a listing: the inverted time, and the bytes of the definition that pruning frees
 _SELECTION_BYTES: Final = len(ALL)
-_STATES: Final = [b"y" + bytes((state,)) for state in range(2 * PRUNABLE)]
+_STATE_PREFIXES: Final = [b"y" + bytes((state,)) for state in range(2 * PRUNABLE)]
 
 
 def selection(kind: bytes, text: str) -> bytes:
@@ -41,11 +45,12 @@ def selection(kind: bytes, text: str) -> bytes:
 
 
 def state_rows(state: int) -> bytes:
-    return _STATES[state]
+    return _STATE_PREFIXES[state]
 
 
 def series(state: int, selected: bytes, queue: str) -> bytes:
-    return b"%b%b%b\0" % (_STATES[state], selected, queue.encode())
+    """Return the prefix that the rows of a series share."""
+    return b"%b%b%b\0" % (_STATE_PREFIXES[state], selected, queue.encode())
 
 
 def inverted(time: int) -> bytes:
@@ -70,19 +75,21 @@ def listing_of(task: Task, size: int, submitted: int) -> bytes:
 
 
 def is_run(listing: bytes) -> bool:
+    """Whether the listing is that of a workflow run."""
     return listing.endswith(WORKFLOWS)
 
 
 def selections(listing: bytes) -> list[bytes]:
-    return _split(listing[_HEAD.size :])
+    return _split_selections(listing[_HEAD.size :])
 
 
-def _split(selected: bytes) -> list[bytes]:
+def _split_selections(selected: bytes) -> list[bytes]:
     return [selected[start : start + _SELECTION_BYTES] for start in range(0, len(selected), _SELECTION_BYTES)]
 
 
 def prunable_definition_bytes(listing: bytes) -> int:
-    size: int = _HEAD.unpack_from(listing)[1]
+    size: int
+    _, size = _HEAD.unpack_from(listing)
     return size
 
 
@@ -92,7 +99,7 @@ def position(listing: bytes, id_: str) -> bytes:
 
 
 def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, value: bytes | None) -> None:
-    """Add a task's rows in a state (`value` is empty), or remove them (None). A task without a listing has none."""
+    """Add a task's rows in a state (PRESENT), or remove them (ABSENT). A task without a listing has none."""
     if listing:
         all_series = _all_series(state, listing[_HEAD.size :], queue)
         rows.put_indexes(all_series, listing[:8] + id_.encode(), value)  # `position`, inlined for speed
@@ -100,4 +107,4 @@ def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, val
 
 @lru_cache(maxsize=1024)  # most tasks have the queue and the name of a recent one
 def _all_series(state: int, selected: bytes, queue: str) -> tuple[bytes, ...]:
-    return tuple([series(state, part, queue) for part in _split(selected)])
+    return tuple([series(state, part, queue) for part in _split_selections(selected)])

@@ -10,13 +10,14 @@ from kvstore.state.tasks.timer_rows import SECOND
 
 WINDOW: Final = 256  # how many of a queue's waiting items are read into memory at once
 
-_RANK: Final = Struct(">BQ")
+_RANK: Final = Struct(">BQ")  # ends a waiting item's row key: the inverted priority, and its arrival number
 _PRIORITY_MAX: Final = 255
 # Lower rates, which old log entries may contain, are raised to this one so that `interval` does not overflow.
 _RATE_MIN: Final = 1e-9
 
 
 def _waiting_rows(queue: str) -> bytes:
+    """Return the prefix of the rows of a queue's waiting items: "w", the length of its name, and the name."""
     name = queue.encode()
     return b"w" + bytes((len(name),)) + name
 
@@ -69,7 +70,7 @@ class Queue:
         if self.bound is None or row < self.bound:
             insort(self.window, (row, item))
             if len(self.window) > 2 * WINDOW:
-                self.bound = self.window[WINDOW][0]
+                self.bound, _ = self.window[WINDOW]
                 del self.window[WINDOW:]
 
     def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:
@@ -98,7 +99,8 @@ class Queue:
 
     def _read_window(self, rows: Rows) -> None:
         assert self.bound is not None, f"queue {self.name} has lost its waiting items"
-        self.window = rows.scan(self.bound, self.low + b"\xff" * 10, WINDOW)
+        after_all_ranks = self.low + b"\xff" * (_RANK.size + 1)
+        self.window = rows.scan(self.bound, after_all_ranks, WINDOW)
         if len(self.window) == WINDOW:
             last_row, _ = self.window[-1]
             self.bound = last_row + b"\0"
@@ -115,7 +117,7 @@ class Queue:
         if not row.rate:
             return True
         burst = max(0, SECOND - self.interval)  # the starts of one second may happen at once
-        return row.next <= now + burst
+        return row.next <= now + burst  # `next` is the time of the next start at an even pace
 
     @property
     def interval(self) -> int:
@@ -148,7 +150,7 @@ class Worker:
         # Copies of the row's fields, because protobuf fields are slow to read. `encode` copies `last` back to the row.
         self.queues = tuple(row.queues)
         self.capacity = row.capacity
-        self.last = row.last
+        self.last = row.last  # the fencing token of the worker's latest assignment
 
     def encode(self) -> bytes:
         self.row.last = self.last

@@ -22,6 +22,8 @@ _SUMS_MAX: Final = 4096  # the sums of removed quotas are forgotten only when th
 
 @final
 class Usage:
+    """One of the three tables above, which `kind` selects. It is kept in memory, and `flush` writes its changes."""
+
     def __init__(self, rows: Rows, kind: bytes = _USAGE) -> None:
         self._rows = rows
         self._kind = kind
@@ -30,42 +32,43 @@ class Usage:
         self.changed: set[str] = set()  # the queues whose rows `flush` must write
         self._sums: dict[bytes, int] = {}  # caches `under`
         self._prunable_sums: dict[bytes, int] = {}  # caches `prunable_under`, for the same prefixes
-        self._lengths: set[int] = set()  # of the prefixes in `_sums`
+        self._prefix_lengths: set[int] = set()  # of the prefixes in `_sums`
         for row, value in all_rows(rows, kind):
-            queue = row[1:].decode()
+            queue = row.removeprefix(kind).decode()
             self.stored[queue], self.prunable[queue] = _SIZES.unpack(value)
 
     def add(self, queue: str, size: int, prunable: int = 0) -> None:
         self.stored[queue] = self.stored.get(queue, 0) + size
         self.prunable[queue] = self.prunable.get(queue, 0) + prunable
         self.changed.add(queue)
+        # Update the cached sum of each prefix of this queue's name.
         if self._sums:
             name = queue.encode()
-            for length in self._lengths:
+            for length in self._prefix_lengths:
                 if length <= len(name) and name[:length] in self._sums:
                     self._sums[name[:length]] += size
                     self._prunable_sums[name[:length]] += prunable
 
     def under(self, prefix: bytes) -> int:
         """Return the bytes of all queues whose names begin with `prefix`."""
-        self._sum_up(prefix)
+        self._cache_sums(prefix)
         return self._sums[prefix]
 
     def prunable_under(self, prefix: bytes) -> int:
-        self._sum_up(prefix)
+        self._cache_sums(prefix)
         return self._prunable_sums[prefix]
 
-    def _sum_up(self, prefix: bytes) -> None:
+    def _cache_sums(self, prefix: bytes) -> None:
         if prefix in self._sums:
             return
         if len(self._sums) == _SUMS_MAX:
             self._sums.clear()
             self._prunable_sums.clear()
-            self._lengths.clear()
+            self._prefix_lengths.clear()
         queues = [queue for queue in self.stored if queue.encode().startswith(prefix)]
         self._sums[prefix] = sum([self.stored[queue] for queue in queues])
         self._prunable_sums[prefix] = sum([self.prunable[queue] for queue in queues])
-        self._lengths.add(len(prefix))
+        self._prefix_lengths.add(len(prefix))
 
     def flush(self) -> None:
         for queue in self.changed:

@@ -1,7 +1,10 @@
 """An index from the id that a submitter has chosen to the tasks that got a qualified id instead (ids.py).
 
 A ID                  -> COUNT 0x00 QUEUE ...   the number of such tasks, and the queues that have had the plain id
-A ID 0x00 QUEUE
+A ID 0x00 QUEUE                                 this queue has such a task
+
+The *plain* id is the one that the submitter has chosen. If a task of another queue has it already, the new task gets a
+*qualified* id, which is derived from its queue and the plain id. *Holders* are the queues that have had the plain id.
 """
 
 from typing import Final
@@ -22,14 +25,17 @@ def read_aliases(rows: TaskRows, id_: str) -> tuple[bytes, list[str]]:
     """Return the prefix of an id's rows, which a queue's name follows, and the queues that have had the plain id."""
     row = _ALIASES + id_.encode()
     prefix = row + b"\0"
-    if "\0" in id_:  # no task has such an id, and `row` could be a row of the second kind
+    if "\0" in id_:  # no task has such an id, and `row` could be mistaken for `A ID 0x00 QUEUE`
         return prefix, []
     _, holders = _read(rows, row)
     return prefix, holders
 
 
 def count_alias(rows: TaskRows, task: Task, change: int, now: int = 0) -> None:
-    """Update the index for a task that is added (`change` is 1) or removed (-1)."""
+    """Update the index for a task that is added (`change` is 1) or removed (-1).
+
+    `now` is the time of submission. It serves to recognise an id that was just generated, which no other task shares.
+    """
     if task.id.startswith(QUALIFIED_ID):
         _count_qualified(rows, task, change)
     elif change > 0 and not is_generated_at(task.id, now):

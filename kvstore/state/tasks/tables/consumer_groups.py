@@ -6,6 +6,8 @@ The queue's `source` has the subscribed keys and the offset (a Place) up to whic
 adds tasks and advances the offset atomically, and is refused unless it starts at the current offset. So each change
 becomes exactly one task, even if the leader changes. The change itself stays in the history, and the task's id contains
 its offset.
+
+An offset is a revision and a position within it (`sub`). END_OF_REVISION is the position after all its changes.
 """
 
 import re
@@ -23,7 +25,7 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 
 # Subscription options that an update keeps unless the request sets them.
 OPTIONS: Final = ("retries", "backoff_ms", "backoff_max_ms", "run_timeout_ms")
-_OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)
+_OFFSET: Final = re.compile(r"/(\d{1,18})\.(\d{1,9})$", re.ASCII)  # the end of a message's id, as in "mail/7/1042.0"
 KEEP_MESSAGE_MS: Final = 60_000  # how long a completed message is kept, so that repeating the completion is idempotent
 
 NO_SUBSCRIPTION: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such subscription")
@@ -68,7 +70,7 @@ def updated(existing: Subscription | None, requested: Subscription) -> Subscript
         old_keys = (source.key, source.range_end, source.pattern)
         new_keys = (requested.key, requested.range_end, requested.pattern)
         if new_keys != old_keys:
-            source.ClearField("checked")
+            source.ClearField("checked")  # the leader's last scan for unread messages was for the old keys
         source.key, source.range_end, source.pattern = new_keys
         source.kind = requested.kind
 
@@ -86,7 +88,7 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
     """
     requested = request.subscription
     existing = ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
-    if existing is not None and request.keep:
+    if existing is not None and request.keep:  # a consumer connects, which changes nothing
         if keys_of(requested) != keys_of(existing):
             raise OTHER_KEYS.fresh()
         return

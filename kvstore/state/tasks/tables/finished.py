@@ -1,10 +1,11 @@
-"""Counts the bytes of each queue's completed and cancelled tasks. From LEVEL_FINISHED_LIMIT on.
+"""Counts the bytes of each queue's completed and cancelled tasks, in `ledger.finished`. From LEVEL_FINISHED_LIMIT on.
 
-These bytes are a part of all that the queue stores (ledger/usage.py), and the rest is its backlog. Dead letters belong
-to the backlog, because their work is not done.
+A quota subtracts these bytes from all that a queue stores, to get its backlog. Dead letters (the state FAILED) are not
+counted here: their work is not done, so they belong to the backlog.
 
-An upgraded cluster counts its existing tasks in the order of their rows (indexing.py). Meanwhile, changes of the rows
-that the count has not reached are ignored, since the count will see their result.
+After an upgrade, a background scan counts the existing tasks in the order of their row keys (indexing.py).
+`ledger.totals.counted_until` is the scan's cursor: empty before the scan, and ALL_COUNTED after it. A change to a row
+at or beyond the cursor is ignored here, because the scan will count that row later.
 """
 
 from typing import Final
@@ -19,26 +20,32 @@ from kvstore.state.tasks.tables.journals import journal_bytes, read_head
 ALL_COUNTED: Final = b"\xff"  # sorts after every row
 
 
-def count_row(ledger: Ledger, row: bytes, queue: str, size: int) -> None:
-    """Count bytes that belong to a row. `size` is negative if they are deleted."""
-    if row < ledger.totals.counted_until:
-        ledger.finished.add(queue, size)
+def count_row(ledger: Ledger, row: bytes, queue: str, size_change: int) -> None:
+    """Count bytes that belong to a row. `size_change` is negative if they are deleted."""
+    is_scanned = row < ledger.totals.counted_until
+    if is_scanned:
+        ledger.finished.add(queue, size_change)
 
 
-def count_task(rows: TaskRows, ledger: Ledger, queue: str, id_: str, end: TaskEnd, sign: int) -> None:
+def count_task(rows: TaskRows, ledger: Ledger, queue: str, id_: str, outcome: TaskEnd, sign: int) -> None:
     """Add an indexed task that has finished, or with a `sign` of -1 subtract it."""
-    if end.state == FAILED or not ledger.totals.counted_until:
+    has_scan_begun = ledger.totals.counted_until != b""
+    if outcome.state == FAILED or not has_scan_begun:
         return
-    size = TASK_BYTES + exact_definition_bytes(rows, id_) + len(end.result) + end.error_size
-    head = read_head(rows, id_) if is_run(end.listing) else None
-    if head is not None:
-        size += journal_bytes(head)
-    count_row(ledger, ENDS + id_.encode(), queue, sign * size)
+    size = TASK_BYTES + exact_definition_bytes(rows, id_) + len(outcome.result) + outcome.error_size
+    # A workflow run also has a journal.
+    journal_head = read_head(rows, id_) if is_run(outcome.listing) else None
+    if journal_head is not None:
+        size += journal_bytes(journal_head)
+    outcome_row = ENDS + id_.encode()
+    count_row(ledger, outcome_row, queue, sign * size)
 
 
-def count_journal_change(rows: TaskRows, ledger: Ledger, queue: str, id_: str, size: int) -> None:
-    """Count a change in the size of a run's journal, if the run has completed or was cancelled."""
-    if ENDS + id_.encode() >= ledger.totals.counted_until:
+def count_journal_change(rows: TaskRows, ledger: Ledger, queue: str, id_: str, size_change: int) -> None:
+    """Count a change in the size of a workflow run's journal, if the run has completed or was cancelled."""
+    outcome_row = ENDS + id_.encode()
+    is_scanned = outcome_row < ledger.totals.counted_until
+    if not is_scanned:
         return
     if has_finished(rows, id_) and not is_dead_letter(rows, id_):
-        ledger.finished.add(queue, size)
+        ledger.finished.add(queue, size_change)

@@ -5,6 +5,10 @@
     m SERIAL KEY          -> NUMBER            the last entry that a worker has written with this key
 
 Entries are stored under the run's serial number, so a new run may take the id while a timer still deletes them.
+
+The head counts three sorts of entries. *Records* are written by the run's worker, *signals* are sent by clients, and
+*notices* are added by the cluster, such as the outcome of a child. `record_bytes` includes the notices. Entries are
+numbered from 1, and `head.last` is the newest number.
 """
 
 from collections.abc import Iterable
@@ -35,7 +39,7 @@ _LAST: Final = b"m"
 ENTRY_BYTES: Final = 100  # the size of an entry's rows, apart from the entry itself
 _SCAN_STEPS: Final = 32  # a scan in apply costs as much as deleting this many entries
 
-_ENTRY: Final = Struct(">cQQ")
+_ENTRY: Final = Struct(">cQQ")  # an entry's row key: ENTRIES, the serial and the number
 
 
 def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
@@ -72,6 +76,7 @@ def read_entries(rows: TaskRows, serial: int, after: int, bytes_max: int) -> lis
     entries: list[JournalEntry] = []
     low = _ENTRY.pack(ENTRIES, serial, after) + b"\0"
     for row, piece in rows.scan(low, ENTRIES + pack_u64(serial + 1), DROPPED_MAX):
+        # A scan returns only the first piece of a large value.
         encoded = piece if len(piece) < PIECE_BYTES else rows.peek_large(row)
         entries.append(JournalEntry.FromString(encoded))
         bytes_max -= len(encoded)
@@ -123,7 +128,7 @@ class Journals:
         if is_record(entry):
             self._rows.put(_last_row(head.serial, entry.key), pack_u64(entry.number))
         self._ledger.totals.bytes += entry.ByteSize() + ENTRY_BYTES
-        self._count(head, entry, 1)
+        self._count(head, entry, sign=1)
         self.write(id_, head)
 
     def drop(self, id_: str, head: JournalHead, numbers: Iterable[int]) -> None:
@@ -134,7 +139,7 @@ class Journals:
             if encoded is not None:
                 entry = JournalEntry.FromString(encoded)
                 self._delete(head.serial, entry)
-                self._count(head, entry, -1)
+                self._count(head, entry, sign=-1)
                 size += len(encoded)
                 if size >= DROPPED_BYTES_MAX:
                     break
@@ -142,11 +147,12 @@ class Journals:
 
     def delete_some(self, serial: int) -> bool:
         """Delete the first entries of a closed journal. Returns True if there may be more."""
-        entries = read_entries(self._rows, serial, 0, DROPPED_BYTES_MAX)
+        entries = read_entries(self._rows, serial, after=0, bytes_max=DROPPED_BYTES_MAX)
         size = 0
         for entry in entries:
             size += entry.ByteSize()
             self._delete(serial, entry)
+        # Charge this work to the counter that limits how many timers one request fires.
         self._rows.large_bytes += size + STEP_BYTES * (len(entries) + _SCAN_STEPS)
         return len(entries) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
 

@@ -31,11 +31,12 @@ def _row(name: str) -> bytes:
 
 
 def stored_name(name: str, queue: str) -> str:
-    """Return the name under which a schedule is stored if its own is taken. It sorts right after its own."""
+    """Return the name under which a schedule is stored if another queue has taken `name`. It sorts after `name`."""
     return name + _SEPARATOR + queue
 
 
 def given_name(stored: str) -> str:
+    """Return the name that the user gave to a schedule. This is the inverse of `stored_name`."""
     return stored.partition(_SEPARATOR)[0]
 
 
@@ -109,7 +110,7 @@ class Schedules:
         """Handle a fired timer. Returns the schedule and the task to create; the caller then calls `made`."""
         schedule = self.get(name)
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
-            return None
+            return None  # the schedule has been deleted or changed since the timer was set
 
         unix_time = timer_time(timer) - time_offset(self._rows)
         due_at = datetime.fromtimestamp(unix_time // SECOND, UTC)
@@ -131,10 +132,12 @@ class Schedules:
             schedule.last_id = id_
         else:
             schedule.skipped = min(schedule.skipped + 1, _COUNT_MAX)
-        self._count(schedule, -self._rows.delete_large(_row(schedule.name)))
+        deleted_bytes = self._rows.delete_large(_row(schedule.name))
+        self._count(schedule, -deleted_bytes)
         self._write(schedule)
 
     def _write(self, schedule: TaskSchedule) -> None:
+        """Store a schedule, and set the timer of its next run. A `next_ms` of 0 means that there is no next run."""
         number = schedule.timer = self._ledger.next_number()
         if schedule.paused:
             schedule.next_ms = 0
@@ -147,13 +150,15 @@ class Schedules:
     def _remove(self, schedule: TaskSchedule) -> None:
         if schedule.next_ms:
             self._rows.drop(timer_row(schedule.next_ms * MILLISECOND, schedule.timer))
-        self._count(schedule, -self._rows.delete_large(_row(schedule.name)))
+        deleted_bytes = self._rows.delete_large(_row(schedule.name))
+        self._count(schedule, -deleted_bytes)
         self._ledger.totals.schedules -= 1
 
     def _count(self, schedule: TaskSchedule, size: int) -> None:
         """Count the bytes of a schedule that was written, or with a negative `size` of one that was deleted."""
         totals = self._ledger.totals
         totals.bytes += size
+        # After an upgrade, a scan counts the existing schedules (indexing.py). Leave it those that it has not reached.
         if totals.is_indexed or _row(schedule.name) < totals.indexed_until:
             self._ledger.usage.add(schedule.task.queue, size)
             self._ledger.schedule_counts.add(schedule.task.queue, 1 if size > 0 else -1)
