@@ -34,7 +34,7 @@ class PeersService(PeersServicer):
 
     async def List(self, request: pb.ListPeersRequest, context: Any) -> pb.ListPeersResponse:
         return pb.ListPeersResponse(
-            header=self._server.header_message(0),
+            header=self._server.header_message(revision=0),
             peers=await self._server.overview.look(),
             voters_wanted=self._server.cluster.voters_wanted(),
         )
@@ -43,12 +43,12 @@ class PeersService(PeersServicer):
         await check_root(self._server, context)
         await self._server.features.require(VOTER_TARGET)
         await self._server.membership.want_voters(request.voters)
-        return pb.SetVotersResponse(header=self._server.header_message(0))
+        return pb.SetVotersResponse(header=self._server.header_message(revision=0))
 
     async def Invite(self, request: pb.InviteRequest, context: Any) -> pb.InviteResponse:
         await check_root(self._server, context)
         token = await self._server.admission.invite(request.seconds)
-        return pb.InviteResponse(header=self._server.header_message(0), token=token)
+        return pb.InviteResponse(header=self._server.header_message(revision=0), token=token)
 
     async def Time(self, request: pb.TimeRequest, context: Any) -> pb.TimeResponse:
         clocks = self._server.clocks
@@ -57,7 +57,7 @@ class PeersService(PeersServicer):
         skews = clocks.skews()
         members = self._server.peers.table()
         return pb.TimeResponse(
-            header=self._server.header_message(0),
+            header=self._server.header_message(revision=0),
             time=time,
             ahead=time - clocks.agreed_time(),
             is_agreed=clocks.is_agreed,
@@ -65,6 +65,7 @@ class PeersService(PeersServicer):
         )
 
     async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
+        """Report the feature level and the limits. If the client needs a higher level, check that it can be raised."""
         server = self._server
         await server.features.catch_up()
         if request.linearizable:
@@ -80,7 +81,7 @@ class PeersService(PeersServicer):
         level = server.store.feature_level
         is_old_client = not request.only_check and needed <= CHECKED_IN_LEVEL_MAX
         return pb.FeaturesResponse(
-            header=server.header_message(0),
+            header=server.header_message(revision=0),
             level=max(level, needed) if is_old_client else level,
             usable_level=max(level, usable),
             log_time_ms=server.log_time() // 1_000_000,
@@ -98,7 +99,7 @@ class PeersService(PeersServicer):
     async def CorrectTime(self, request: pb.CorrectTimeRequest, context: Any) -> pb.CorrectTimeResponse:
         who = await check_root(self._server, context)
         corrected = await self._server.clocks.correct(who.user, who.revision)
-        return pb.CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
+        return pb.CorrectTimeResponse(header=self._server.header_message(revision=0), corrected=corrected)
 
     async def Access(self, request: pb.AccessRequest, context: Any) -> pb.AccessResponse:
         return await self._access(await check_user(self._server, context))
@@ -114,7 +115,9 @@ class PeersService(PeersServicer):
 
     async def _access(self, who: Identity) -> pb.AccessResponse:
         table = self._server.auth.table
-        response = pb.AccessResponse(header=self._server.header_message(0), workers_need_write=table.workers_need_write)
+        response = pb.AccessResponse(
+            header=self._server.header_message(revision=0), workers_need_write=table.workers_need_write
+        )
         for low, high in table.readable(who.user, b"\0", None):
             response.readable.add(key=low, range_end=high or b"\0")
         for low, high in table.writable(who.user):
@@ -161,5 +164,6 @@ class PeersService(PeersServicer):
                 )
                 for member in self._server.peers.table()
             ],
+            # Differences for which no member can be blamed are listed under NOBODY.
             disputed=result.wrong.get(NOBODY, []),
         )

@@ -125,7 +125,7 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
     reads = len(compares)
     max_nested_ops = None
     if max_ops is not None:
-        max_nested_ops = max_ops - max(len(compares), len(success), len(failure))
+        max_nested_ops = max_ops - max(reads, len(success), len(failure))  # `reads` is still the number of compares
         if max_nested_ops < 0:
             raise errors.TOO_MANY_OPS.fresh()
 

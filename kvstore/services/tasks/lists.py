@@ -1,4 +1,9 @@
-"""The lists of tasks and of their names. What the caller may not see is left out."""
+"""The lists of tasks and of their names. What the caller may not see is left out.
+
+A list is either newest first, or in id order. Newest first uses the index of tasks (search.py), in which a task's
+*position* is its inverted submission time followed by its id. Times in the index are log times, which are ahead of the
+times in a request by `offset` nanoseconds.
+"""
 
 import asyncio
 import re
@@ -48,6 +53,7 @@ TEXT_LENGTH_MAX: Final = 1000  # characters of the text to search for
 POLL_SECONDS: Final = 0.25
 INDEX_POLLS: Final = 4  # how often a request checks whether indexing has finished, which is quick in a small store
 
+# The cursor of a list with the newest first is a position: its time in hex, a slash and the task's id.
 _CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
 
 Pages = Callable[[str, int], list[TaskStatus]]  # given an id and a count, returns the next tasks in id order
@@ -277,6 +283,7 @@ class Lists:
                     break
 
             # The next batch is read before yielding to the event loop, so that a short list shows one consistent state.
+            # Once the page is complete, one task is enough to tell whether there are more.
             batch = read_batch(after, 1 if is_complete else PAGE_TASKS)
             if batch and not is_complete:
                 await budget.pause_if_spent()
@@ -330,6 +337,7 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
     """Return the interval [low, high) of the positions that the request asks for. Raises KvError."""
     low = b""
     high = END
+    # Later times sort first, so `until_ms` gives the lower bound, and `since_ms` the upper one.
     if request.until_ms:
         low = index.inverted(request.until_ms * MILLISECOND + offset - 1)
     if request.since_ms:
@@ -347,6 +355,7 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
 def _matches(request: TaskListRequest, status: TaskStatus, continued: bytes = b"") -> bool:
     """Whether a task passes the request's filters. `continued` has the arguments with which a run has continued."""
     task = status.task
+    # A filter that is empty or 0 matches every task.
     if request.queue not in ("", task.queue) or request.state not in (0, status.state):
         return False
     if request.name not in ("", task.name) or request.parent not in ("", task.parent.id):

@@ -1,4 +1,8 @@
-"""Reading tasks and their status from the rows of lifecycle.py and assignment.py."""
+"""Reading tasks and their status from the rows of lifecycle.py and assignment.py.
+
+A finished task has a TaskEnd, and a queued or running task a Delivery. A group's final task has neither while it waits
+for its group. A large definition is stored in pieces of PIECE_BYTES, of which `rows.get` returns only the first.
+"""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -61,6 +65,7 @@ def read_options(rows: TaskRows, id_: str) -> Task:
     if len(first) < PIECE_BYTES:
         return Task.FromString(first)
 
+    # Assemble a smaller encoded Task from the leading fields that are needed, and the options after the payload.
     kept = b""
     options_start = 0
     for field in _first_fields(rows, row):
@@ -221,6 +226,7 @@ def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatu
     end = read_end(rows, id_)
 
     def unix_ms(time: int) -> int:
+        # 0 and NEVER both mean that there is no such time.
         return 0 if time in (0, NEVER) else (time - offset) // MILLISECOND
 
     submitted_ms = unix_ms(task.submitted)
