@@ -2,19 +2,31 @@
 
 This file is in both raft/ and kvstore/tasks/workflows/, because the client package has no `raft`, and `raft` must not
 import kvstore. A test keeps the two copies equal, so they may import only the standard library.
+
+A record has these fields:
+
+    classes       the full names of the exception's class and its ancestors, such as ["builtins.KeyError", ...]
+    message       str(error)
+    args          the arguments, or only the message if they are not all JSON data
+    attributes    those attributes that are JSON data
+    group         only for an ExceptionGroup: [its own message, the records of its members]
 """
 
 import json
 import sys
-from collections import defaultdict
+from collections import defaultdict, deque
 from contextlib import suppress
 from typing import Any, Final
 
 MESSAGE_LENGTH_MAX: Final = 2000
 VALUE_LENGTH_MAX: Final = 16 << 10  # an argument or attribute of an exception is not recorded if its JSON is longer
-# The part of an exception group that is recorded
-GROUP_DEPTH_MAX: Final = 2
-GROUP_MEMBERS_MAX: Final = 10
+GROUP_DEPTH_MAX: Final = 2  # how many levels of nested exception groups are recorded with their members
+GROUP_MEMBERS_MAX: Final = 10  # how many members of each group are recorded
+
+_SYNTHETIC_MARK: Final = "_is_restored"  # an attribute of the classes that this module creates
+
+_Record = dict[str, Any]
+_ClassesByName = dict[str, list[type[Exception]]]  # classes that a library creates at run time may share a name
 
 
 def dump_error(error: BaseException) -> bytes:
@@ -22,23 +34,38 @@ def dump_error(error: BaseException) -> bytes:
     return json.dumps(_record(error, GROUP_DEPTH_MAX)).encode()
 
 
-def _record(error: BaseException, depth: int) -> dict[str, Any]:
-    """Return an exception as JSON data. `depth` is how many levels of exception groups to include."""
+def _record(error: BaseException, levels_left: int) -> _Record:
     try:
         message = str(error)[:MESSAGE_LENGTH_MAX]
-    except Exception:
+    except Exception:  # a broken __str__ must not hide the error
         message = ""
-    attributes = {name: value for name, value in vars(error).items() if not name.startswith("__") and _is_data(value)}
-    recorded: dict[str, Any] = {
-        "classes": [_name(kind) for kind in type(error).__mro__],  # its own class, and then the bases
+
+    record: _Record = {
+        "classes": _ancestry(type(error)),
         "message": message,
         "args": error.args if _is_data(list(error.args)) else [message],
-        "attributes": attributes,
+        "attributes": _data_attributes(error),
     }
-    if isinstance(error, ExceptionGroup) and depth:
-        members = [_record(member, depth - 1) for member in error.exceptions[:GROUP_MEMBERS_MAX]]
-        recorded["group"] = [error.message, members]
-    return recorded
+    if isinstance(error, ExceptionGroup) and levels_left > 0:
+        members = [_record(member, levels_left - 1) for member in error.exceptions[:GROUP_MEMBERS_MAX]]
+        record["group"] = [error.message, members]
+    return record
+
+
+def _data_attributes(error: BaseException) -> dict[str, Any]:
+    attributes = {}
+    for name, value in vars(error).items():
+        if not name.startswith("__") and _is_data(value):
+            attributes[name] = value
+    return attributes
+
+
+def _is_data(value: object) -> bool:
+    """Whether the value is small and comes back from JSON unchanged. A tuple, for example, would become a list."""
+    with suppress(Exception):
+        text = json.dumps(value)
+        return len(text) <= VALUE_LENGTH_MAX and bool(json.loads(text) == value)
+    return False
 
 
 def restore_error(data: bytes, fallback: type[Exception]) -> Exception:
@@ -46,99 +73,109 @@ def restore_error(data: bytes, fallback: type[Exception]) -> Exception:
 
     No module is imported and no constructor runs, so a record cannot make the program run other code.
     """
-    return _load(json.loads(data), _exception_classes(), fallback)
+    return _restore(json.loads(data), _loaded_classes(), fallback)
 
 
-def _load(recorded: dict[str, Any], loaded: dict[str, list[type[Exception]]], fallback: type[Exception]) -> Exception:
-    if "group" in recorded:
-        message, members = recorded["group"]
-        exceptions = [_load(member, loaded, fallback) for member in members]
-        recorded = {**recorded, "args": [message, exceptions]}
+def _restore(record: _Record, loaded: _ClassesByName, fallback: type[Exception]) -> Exception:
+    if "group" in record:
+        message, member_records = record["group"]
+        members = [_restore(member, loaded, fallback) for member in member_records]
+        record = {**record, "args": [message, members]}
 
-    kinds = _find_classes(recorded["classes"], loaded)
-    bases = _most_derived(kinds)
-    if len(bases) > 1:  # no loaded class combines them, so make one that each of their `except` clauses catches
+    classes = _matching_classes(record["classes"], loaded)
+    bases = _most_derived(classes)
+    if len(bases) > 1:
+        # No loaded class inherits from all the others. Create one, so that an `except` for any of them matches.
         with suppress(Exception):
-            return _restore(_subclass(bases, members={}), recorded)
-    for kind in kinds:
+            return _instance_with_message(_subclass(bases, methods={}), record)
+
+    # A class may refuse the recorded arguments. The next, more general class is then tried.
+    for error_class in classes:
         with suppress(Exception):
-            return _restore(kind, recorded)
-    return fallback(f"{recorded['classes'][0]}: {recorded['message']}")
+            return _instance_with_message(error_class, record)
+
+    class_name = record["classes"][0]
+    return fallback(f"{class_name}: {record['message']}")
 
 
-def _find_classes(names: list[str], loaded: dict[str, list[type[Exception]]]) -> list[type[Exception]]:
-    """Return a loaded class for each recorded name that has one.
+def _matching_classes(names: list[str], loaded: _ClassesByName) -> list[type[Exception]]:
+    """Return a loaded class for each recorded name that has one, in the same order.
 
-    Classes that a library makes at run time may share their name. The last one whose bases are all recorded is taken.
-    If there is none, the bases may have changed, and the last class counts if its module has it under that name.
+    A class matches if all its ancestors are in the record. Of several matches, the one that was found last is used.
     """
     recorded_names = set(names)
-    kinds = []
+    classes = []
     for name in names:
-        if name not in loaded:
+        candidates = loaded.get(name)
+        if not candidates:
             continue
-        candidates = loaded[name]
-        fitting = [kind for kind in candidates if recorded_names.issuperset(map(_name, kind.__mro__))]
-        if fitting:
-            kinds.append(fitting[-1])
-        elif _is_in_its_module(candidates[-1]):
-            kinds.append(candidates[-1])
-    return kinds
+
+        matches = [candidate for candidate in candidates if recorded_names.issuperset(_ancestry(candidate))]
+        if matches:
+            classes.append(matches[-1])
+        elif _is_module_attribute(candidates[-1]):  # an ordinary class, which has gained a base since it was recorded
+            classes.append(candidates[-1])
+    return classes
 
 
-def _is_in_its_module(kind: type) -> bool:
-    module = sys.modules.get(kind.__module__)
-    return getattr(module, kind.__name__, None) is kind
+def _is_module_attribute(error_class: type) -> bool:
+    module = sys.modules.get(error_class.__module__)
+    return getattr(module, error_class.__name__, None) is error_class
 
 
-def _most_derived(kinds: list[type[Exception]]) -> tuple[type[Exception], ...]:
-    """Return the classes that are not a base of another one, each once."""
-    derived = []
-    for kind in kinds:
-        is_base = any(other is not kind and issubclass(other, kind) for other in kinds)
-        if not is_base and kind not in derived:
-            derived.append(kind)
-    return tuple(derived)
+def _most_derived(classes: list[type[Exception]]) -> tuple[type[Exception], ...]:
+    """Return the classes that have no subclass in the list, each of them once."""
+    leaves = []
+    for error_class in classes:
+        has_subclass = any(issubclass(other, error_class) for other in classes if other is not error_class)
+        if not has_subclass and error_class not in leaves:
+            leaves.append(error_class)
+    return tuple(leaves)
 
 
-def _subclass(bases: tuple[type[Exception], ...], members: dict[str, Any]) -> type[Exception]:
-    """Make a class with the name of its first base. It is marked, so that `_exception_classes` skips it."""
-    return type(bases[0].__name__, bases, {**members, "__module__": bases[0].__module__, "_is_restored": True})
+def _subclass(bases: tuple[type[Exception], ...], methods: dict[str, Any]) -> type[Exception]:
+    """Create a subclass that has the name and the module of its first base."""
+    first_base = bases[0]
+    namespace = {**methods, "__module__": first_base.__module__, _SYNTHETIC_MARK: True}
+    return type(first_base.__name__, bases, namespace)
 
 
-def _restore(kind: type[Exception], recorded: dict[str, Any]) -> Exception:
-    def make(kind: type[Exception]) -> Exception:
-        error = kind.__new__(kind, *recorded["args"])
-        error.args = tuple(recorded["args"])
-        vars(error).update(recorded["attributes"])
-        return error
-
+def _instance_with_message(error_class: type[Exception], record: _Record) -> Exception:
+    """Create an instance of the class whose `str` is the recorded message."""
     with suppress(Exception):
-        error = make(kind)
-        if str(error) == recorded["message"]:
+        error = _instance(error_class, record)
+        if str(error) == record["message"]:
             return error
+
     # The class builds its message from something that was not recorded.
-    return make(_subclass((kind,), {"__str__": lambda _: recorded["message"]}))
+    with_fixed_message = _subclass((error_class,), methods={"__str__": lambda _: record["message"]})
+    return _instance(with_fixed_message, record)
 
 
-def _exception_classes() -> dict[str, list[type[Exception]]]:
-    """Return all exception classes that the program has loaded, by their full name."""
-    classes = Exception.__subclasses__()
+def _instance(error_class: type[Exception], record: _Record) -> Exception:
+    """Create an instance without calling `__init__`."""
+    error = error_class.__new__(error_class, *record["args"])
+    error.args = tuple(record["args"])
+    vars(error).update(record["attributes"])
+    return error
+
+
+def _loaded_classes() -> _ClassesByName:
+    """Return all subclasses of Exception in this process, except those that this module has created."""
     by_name = defaultdict(list)
-    for kind in classes:
-        classes += type.__subclasses__(kind)  # the loop visits these too
-        if "_is_restored" not in vars(kind):
-            by_name[_name(kind)].append(kind)
+    unvisited = deque(Exception.__subclasses__())
+    while unvisited:
+        error_class = unvisited.popleft()
+        unvisited.extend(type.__subclasses__(error_class))  # called on `type`, since a class may override it
+        if _SYNTHETIC_MARK not in vars(error_class):
+            by_name[_full_name(error_class)].append(error_class)
     return by_name
 
 
-def _name(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
+def _ancestry(error_class: type) -> list[str]:
+    """Return the full names of the class and its ancestors, the most specific first."""
+    return [_full_name(ancestor) for ancestor in error_class.__mro__]
 
 
-def _is_data(value: object) -> bool:
-    """Whether a value is small, and comes back from JSON unchanged. A tuple, for example, does not."""
-    with suppress(Exception):
-        text = json.dumps(value)
-        return len(text) <= VALUE_LENGTH_MAX and bool(json.loads(text) == value)
-    return False
+def _full_name(error_class: type) -> str:
+    return f"{error_class.__module__}.{error_class.__qualname__}"

@@ -52,17 +52,18 @@ class AuthChanges:
         self._replace_table(users=self._with_users(holders), roles=roles)
 
     def set_workers_need_write(self, is_on: bool) -> None:
-        self.rows[WORKERS_NEED_WRITE_ROW] = b"" if is_on else None
+        self.rows[WORKERS_NEED_WRITE_ROW] = b"" if is_on else None  # the row's existence is the setting
         self._replace_table(workers_need_write=is_on)
 
     def enable(self) -> None:
         self._replace_table(enabled=True, new_revision=False)
 
     def disable(self) -> None:
-        self.tokens.append(TokenChange(None))
+        self.tokens.append(TokenChange(user=None))
         self._replace_table(enabled=False)
 
     def end_tokens(self, user: str) -> None:
+        """Revoke all of the user's tokens."""
         self.tokens.append(TokenChange(user))
 
     def _with_users(self, users: list[User]) -> Mapping[str, User]:

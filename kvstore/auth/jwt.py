@@ -25,7 +25,8 @@ from kvstore.auth.table import Identity
 from kvstore.errors import VERIFY_ONLY
 
 KNOWN_MAX: Final = 4096  # maximum number of verified tokens to cache; a cache hit skips the signature check
-_SIGNED: Final = jwt.PyJWS()
+_JWS: Final = jwt.PyJWS()
+# One PEM block, such as a PUBLIC KEY or an RSA PUBLIC KEY, from its BEGIN line to its END line.
 _PUBLIC_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PUBLIC KEY-----.*?-----END [A-Z ]*-----", re.DOTALL)
 
 
@@ -43,7 +44,7 @@ class JwtTokens:
         self._method = options.sign_method
         self._ttl = options.ttl
         self.files = read_key_files(options)
-        self._sign_key, self._check_keys = _keys(options, self.files)
+        self._sign_key, self._verification_keys = _parse_keys(options, self.files)
         self._cache: dict[str, _Verified] = {}  # by token
         if self._sign_key is not None:
             self._try_keys()
@@ -93,16 +94,16 @@ class JwtTokens:
 
     def _signed_claims(self, token: str) -> Any:
         """Return the token's parsed payload, or None if none of the keys has signed it."""
-        for key in self._check_keys:
+        for key in self._verification_keys:
             with suppress(jwt.PyJWTError, TypeError, ValueError, RecursionError):
                 # jwt.decode is not used, because it would also check claims that kvstore ignores.
-                return json.loads(_SIGNED.decode(token, key, algorithms=[self._method]))
+                return json.loads(_JWS.decode(token, key, algorithms=[self._method]))
         return None
 
     def _try_keys(self) -> None:
         """Sign and verify a token, so that wrong keys are detected at startup and not at the first login."""
         try:
-            token = self.issue(Identity("x", 1), 0.0)
+            token = self.issue(Identity(user="x", revision=1), now=0.0)
         except (jwt.PyJWTError, TypeError, ValueError) as error:
             raise ValueError(f"the private key does not fit {self._method}: {error}") from None
         if self._verify(token) is None:
@@ -127,13 +128,14 @@ def _public_keys(pem: bytes) -> list[PublicKeyTypes]:
 
 
 def read_key_files(options: JwtOptions) -> list[bytes | None]:
+    """Return the contents of the public and the private key file, with None for a file that is not configured."""
     return [None if path is None else path.read_bytes() for path in (options.pub_key, options.priv_key)]
 
 
-def _keys(options: JwtOptions, files: list[bytes | None]) -> tuple[Any, list[Any]]:
+def _parse_keys(options: JwtOptions, files: list[bytes | None]) -> tuple[Any, list[Any]]:
     """Return the signing key, which may be None, and the verification keys."""
     public_pem, private_pem = files
-    if options.sign_method.startswith("HS"):
+    if options.sign_method.startswith("HS"):  # HMAC: one secret both signs and verifies
         if not private_pem:
             raise ValueError(f"{options.sign_method} needs priv-key, a file with the secret")
         return private_pem, [private_pem]

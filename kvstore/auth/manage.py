@@ -16,7 +16,7 @@ from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 
-OPEN_END: Final = b"\0"
+OPEN_END: Final = b"\0"  # as a range_end: all keys from the start key on
 NAME_BYTES_MAX: Final = 32768  # a longer name cannot be a key in a snapshot file, and crashes etcd
 
 
@@ -160,6 +160,7 @@ def role_revoke_permission(changes: AuthChanges, request: pb.AuthRoleRevokePermi
 
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
+    """Whether the range holds at least one key. An empty `range_end` means only `key` itself."""
     if not key:
         return False
     return range_end in (b"", OPEN_END) or key < range_end

@@ -32,6 +32,7 @@ from kvstore.pb.rpc_pb2 import (
 Rule = Callable[[AuthTable, Identity, bytes], KvError | None]
 
 
+# These three rules allow everything. They are separate, so that METHODS shows why a method needs no check here.
 def anybody(table: AuthTable, who: Identity, request: bytes) -> None:
     return None
 
@@ -89,7 +90,7 @@ def _role_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None
     return table.refuse_root(who)
 
 
-def _budget(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
+def _retention_policy(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     """Every user may see the retention policy, but only root may change it."""
     parsed = HistoryBudgetRequest.FromString(request)
     if parsed.HasField("budget") or parsed.HasField("unread_bytes"):
@@ -98,6 +99,7 @@ def _budget(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
 
 
 def _every_key(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
+    """The caller must be allowed to read all keys. In etcd's notation, that range has a zero byte at both ends."""
     return table.refuse_read(who, b"\0", b"\0")
 
 
@@ -109,6 +111,7 @@ def _reads(
     def rule(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
         parsed = message.FromString(request)
         if not isinstance(parsed, RangeRequest) and parsed.only_readable:
+            # The service leaves out the keys that the caller may not read.
             return table.refuse_stale(who)
         return table.refuse_read(who, parsed.key, parsed.range_end)
 
@@ -178,7 +181,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.History/StateAt": _reads(StateAtRequest),
     "/kvstore.v1.History/Diff": _reads(DiffRequest),
     "/kvstore.v1.History/Follow": _reads(FollowRequest),
-    "/kvstore.v1.History/Budget": _budget,
+    "/kvstore.v1.History/Budget": _retention_policy,
     "/kvstore.v1.History/Digest": _every_key,
     "/kvstore.v1.History/Erase": root,
     "/kvstore.v1.History/Erasures": root,

@@ -14,15 +14,15 @@ from kvstore.auth.jwt import KNOWN_MAX, integer_claim
 from kvstore.auth.settings import SIGN_METHODS, OidcOptions
 from kvstore.errors import TOKEN_EXPIRED, KvError, token_refused
 
-ALGORITHMS: Final = tuple(name for name in SIGN_METHODS if not name.startswith("HS"))
+ALGORITHMS: Final = tuple(name for name in SIGN_METHODS if not name.startswith("HS"))  # HS* uses a shared secret
 TOKEN_BYTES_MAX: Final = 16 << 10
 REFUSED_MAX: Final = 512  # cached refusals; few, because anybody can fill this cache with large tokens
 KEYS_MAX: Final = 100
 RSA_BITS_MIN: Final = 2048
 UNKNOWN_KEY: Final = token_refused("its signing key is not among the issuer's keys")
 OTHER_ISSUER: Final = token_refused("its issuer is not that of --oidc-issuer-url")
-_SIGNED: Final = jwt.PyJWS()
-_MALFORMED: Final = (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError)
+_JWS: Final = jwt.PyJWS()
+_PARSING_ERRORS: Final = (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError)
 
 
 class Verified(NamedTuple):
@@ -34,8 +34,8 @@ class Verified(NamedTuple):
 
 
 class _Key(NamedTuple):
-    text: str
-    id: object
+    text: str  # the key's JSON, which identifies it
+    id: object  # its "kid", by which tokens name it
     algorithm: object  # None if the issuer does not restrict the key to one algorithm
     public: Any
 
@@ -47,7 +47,7 @@ class OidcTokens:
         self._keys: dict[str, _Key] = {}  # by `text`
         # Refusals have a cache of their own, so that a flood of bad tokens does not evict the good ones.
         self._verified: dict[str, Verified] = {}
-        self._refused: dict[str, KvError | None] = {}
+        self._refused: dict[str, KvError | None] = {}  # None: the token is a member's own
 
     def use_keys(self, key_set: Any) -> None:
         """Replace the keys with those of a parsed JSON Web Key Set. Raises ValueError if none is usable."""
@@ -99,9 +99,9 @@ class OidcTokens:
 
     def _verify(self, token: str) -> Verified | KvError | None:
         try:
-            parts = _SIGNED.decode_complete(token, options={"verify_signature": False})
-            claims = {**json.loads(parts["payload"])}
-        except _MALFORMED:
+            parts = _JWS.decode_complete(token, options={"verify_signature": False})
+            claims = {**json.loads(parts["payload"])}  # unpacking raises TypeError unless the JSON is an object
+        except _PARSING_ERRORS:
             return token_refused("it is not a well-formed JWT")
         if claims.get("iss") != self._options.issuer:
             if "revision" in claims:  # only a member's own tokens have this claim
@@ -120,8 +120,8 @@ class OidcTokens:
 
         for key in keys:
             if key.algorithm in (None, algorithm):
-                with suppress(*_MALFORMED):
-                    _SIGNED.decode(token, key.public, algorithms=[algorithm])
+                with suppress(*_PARSING_ERRORS):
+                    _JWS.decode(token, key.public, algorithms=[algorithm])  # raises if the signature is wrong
                     return self._read_claims(claims, key)
         return token_refused("its signature is invalid")
 
@@ -154,7 +154,10 @@ class OidcTokens:
         return Verified(options.prefix + name, begins - options.skew, ends + options.skew, key.text, options.issuer)
 
     def _refuse_unverified_email(self, claims: dict[str, Any]) -> KvError | None:
-        """Some issuers let users enter any address, so only the operator knows whether the claim may be missing."""
+        """Refuse a token unless its issuer has verified the address, since some issuers let users enter any address.
+
+        The operator may allow tokens that lack the claim altogether.
+        """
         if claims.get("email_verified") in (True, "true"):  # some issuers write a string
             return None
         reason = "its claim email_verified is not true"
@@ -177,7 +180,7 @@ def _signing_key(jwk: Any) -> _Key | None:
     try:
         if jwk["kty"] not in ("RSA", "EC", "OKP"):
             return None
-        is_private = "d" in jwk
+        is_private = "d" in jwk  # "d" is the private part of all three key types
         if is_private or jwk.get("use", "sig") != "sig":
             return None
 
@@ -185,5 +188,5 @@ def _signing_key(jwk: Any) -> _Key | None:
         if jwk["kty"] == "RSA" and public.key_size < RSA_BITS_MIN:
             return None
         return _Key(json.dumps(jwk, sort_keys=True), jwk.get("kid"), jwk.get("alg"), public)
-    except _MALFORMED:
+    except _PARSING_ERRORS:
         return None

@@ -36,7 +36,7 @@ class Ranges:
 
     def covers(self, low: bytes, high: bytes | None) -> bool:
         """Whether the set covers [low, high). As in etcd, an empty range is treated as the single key `low`."""
-        index = bisect_right(self._lows, low) - 1
+        index = bisect_right(self._lows, low) - 1  # the last interval that begins at or before `low`
         if index < 0:
             return False
         end = self._highs[index]
@@ -65,7 +65,7 @@ class Ranges:
 
     @property
     def is_everything(self) -> bool:
-        return self.covers(b"\0", None)
+        return self.covers(b"\0", None)  # a key cannot be empty, so this is the lowest one
 
 
 def _is_below(key: bytes, end: bytes | None) -> bool:

@@ -7,7 +7,10 @@ refusal does not reveal which one would have been taken.
 An increment returns the value, so it needs WRITE and READ. Setting a TTL needs WRITE, and reading one needs READ.
 
 A put with a lease also needs WRITE for every key already attached to that lease. That depends on the state and is
-checked by kvstore/state/auth.py. So does the queue that a signal needs WRITE for (state/tasks/commands/signals.py).
+checked by kvstore/state/auth.py. A signal needs WRITE for its task's queue, which also depends on the state
+(state/tasks/commands/signals.py).
+
+Each `refuse_*` returns the reason for a refusal, or None if the request is allowed.
 """
 
 from kvstore.auth.table import AuthTable, Identity

@@ -12,7 +12,7 @@ SIGN_METHODS: Final = (
     *("ES256", "ES384", "ES512", "HS256", "HS384", "HS512", "EdDSA"),
 )
 TTL_SECONDS: Final = 300.0
-_NAMES: Final = ("pub-key", "priv-key", "sign-method", "ttl")
+_JWT_OPTION_NAMES: Final = ("pub-key", "priv-key", "sign-method", "ttl")
 
 
 class JwtOptions(NamedTuple):
@@ -25,12 +25,12 @@ class JwtOptions(NamedTuple):
 class OidcOptions(NamedTuple):
     issuer: str
     audiences: tuple[str, ...]
-    claim: str = "sub"
-    prefix: str = "oidc:"
-    skew: float = 30.0  # seconds
+    claim: str = "sub"  # the claim that names the user
+    prefix: str = "oidc:"  # precedes the claim in the user's name
+    skew: float = 30.0  # seconds for which a token is accepted before and after its validity
     keys_url: str = ""  # empty if it is discovered
     ca_file: Path | None = None
-    token_file: Path | None = None
+    token_file: Path | None = None  # holds a bearer token for our requests to the issuer
     header: str = ""  # the HTTP header in which a proxy passes the token, in lower case
     requires_email_verified: bool = True  # if not, a token may lack that claim
     flag_prefix: str = "oidc"  # begins the names of this issuer's settings
@@ -52,12 +52,12 @@ class AuthSettings:
 
 def parse_auth_token(text: str) -> JwtOptions | None:
     """Parse --auth-token. Return the JWT options, or None for simple tokens. Raises ValueError if it is invalid."""
-    kind, *pairs = text.split(",")
+    kind, *pairs = text.split(",")  # such as jwt,priv-key=key.pem,sign-method=RS256
     options: dict[str, str] = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
-        if not equals or name not in _NAMES or name in options:
-            raise ValueError(f"{pair!r}: expected each of {', '.join(_NAMES)} at most once, as name=value")
+        if not equals or name not in _JWT_OPTION_NAMES or name in options:
+            raise ValueError(f"{pair!r}: expected each of {', '.join(_JWT_OPTION_NAMES)} at most once, as name=value")
         options[name] = value
 
     if kind in ("simple", ""):
@@ -74,7 +74,7 @@ def parse_auth_token(text: str) -> JwtOptions | None:
         sign_method=method,
         pub_key=_path(options.get("pub-key")),
         priv_key=_path(options.get("priv-key")),
-        ttl=_seconds(options.get("ttl")),
+        ttl=_ttl_seconds(options.get("ttl")),
     )
 
 
@@ -82,7 +82,7 @@ def _path(text: str | None) -> Path | None:
     return Path(text) if text else None
 
 
-def _seconds(text: str | None) -> float:
+def _ttl_seconds(text: str | None) -> float:
     if text is None:
         return TTL_SECONDS
     with suppress(ValueError):

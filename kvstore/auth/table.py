@@ -15,6 +15,8 @@ established. If the table has changed since, requests for keys are refused and t
 etcd.
 
 Each `refuse_*` returns None or the reason for a refusal. While authentication is off, nothing is refused.
+
+An empty `range_end` means a single key, as in etcd's requests. In an interval [low, high), None means no upper end.
 """
 
 from collections.abc import Iterable, Mapping
@@ -33,7 +35,8 @@ STATE_ROW: Final = b"state"
 WORKERS_NEED_WRITE_ROW: Final = b"strict"
 _ROLE: Final = b"role/"
 _USER: Final = b"user/"
-_STATE: Final = Struct(">?Q")
+_STATE: Final = Struct(">?Q")  # enabled, revision
+_LOWEST_KEY: Final = b"\0"
 
 READS: Final = frozenset((Permission.READ, Permission.READWRITE))
 WRITES: Final = frozenset((Permission.WRITE, Permission.READWRITE))
@@ -66,12 +69,12 @@ class _Allowed(NamedTuple):
     is_root: bool
     read: Ranges
     write: Ranges
-    either: Ranges
+    either: Ranges  # readable or writable
 
 
 @final
 class AuthTable:
-    __slots__ = ("_allowed", "enabled", "revision", "roles", "users", "workers_need_write")
+    __slots__ = ("_allowed_by_user", "enabled", "revision", "roles", "users", "workers_need_write")
 
     def __init__(
         self,
@@ -86,7 +89,7 @@ class AuthTable:
         self.revision = revision
         self.users = users or {}
         self.roles = roles or {}
-        self._allowed: dict[str, _Allowed] = {}  # each user's permissions, cached at the user's first request
+        self._allowed_by_user: dict[str, _Allowed] = {}  # cached at each user's first request
 
     def __repr__(self) -> str:
         return f"AuthTable(enabled={self.enabled}, revision={self.revision}, {len(self.users)} users)"
@@ -144,6 +147,7 @@ class AuthTable:
         return None
 
     def refuse_backup(self, who: Identity) -> KvError | None:
+        """Refuse every caller who has neither the backup role nor the root role."""
         user = self.users.get(who.user)
         if user is not None and BACKUP_ROLE in user.roles:
             return None
@@ -180,11 +184,11 @@ class AuthTable:
     def writable(self, name: str) -> list[Interval]:
         """Return the ranges that the user may write, in order."""
         if not self.enabled or self.is_root(name):
-            return [(b"\0", None)]
+            return [(_LOWEST_KEY, None)]
         allowed = self._allowed_of(name)
         if allowed is None:
             return []
-        return allowed.write.within(b"\0", None)
+        return allowed.write.within(_LOWEST_KEY, None)
 
     def may_only_read_some(self, name: str, low: bytes, high: bytes) -> bool:
         """Whether the user may read a key of [low, high) without being allowed to write it."""
@@ -224,13 +228,13 @@ class AuthTable:
         return None
 
     def _allowed_of(self, name: str) -> _Allowed | None:
-        allowed = self._allowed.get(name)
+        allowed = self._allowed_by_user.get(name)
         if allowed is None:
             user = self.users.get(name)
             if user is None:
                 return None
             allowed = self._combine_roles(user)
-            self._allowed[name] = allowed
+            self._allowed_by_user[name] = allowed
         return allowed
 
     def _combine_roles(self, user: User) -> _Allowed:

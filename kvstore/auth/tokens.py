@@ -71,13 +71,15 @@ class SimpleTokens:
     def changed(self, changes: list[TokenChange], now: float) -> None:
         """Add and revoke tokens as the applied log entries require."""
         for change in changes:
-            if change.user is None:
+            if change.user is None:  # authentication was switched off
                 self._tokens.clear()
-            elif change.token:
+            elif change.token:  # a user has logged in
                 self._drop_expired(now)
                 self._tokens[change.token] = _Token(change.user, now + self._ttl, change.time + self._ttl_ns)
-            else:
-                self._tokens = {key: token for key, token in self._tokens.items() if token.who.user != change.user}
+            else:  # the user was deleted, or has a new password
+                self._tokens = {
+                    token_digest: token for token_digest, token in self._tokens.items() if token.who.user != change.user
+                }
 
     def user_of(self, random_part: str, now: float, log_time: int) -> str | None:
         """Return the token's user and restart its TTL, or return None if the token is not valid."""
@@ -86,16 +88,19 @@ class SimpleTokens:
 
     def remember(self, text: str, random_part: str) -> None:
         """Keep the digest of a valid token for `recall`, since parsing and hashing it cost as much as a read."""
-        if len(self.remembered) > 2 * len(self._tokens):
+        if len(self.remembered) > 2 * len(self._tokens):  # most entries are of tokens that no longer exist
             self.remembered.clear()
         self.remembered[text] = digest(random_part)
 
     def recall(self, text: str, now: float, log_time: int, revision: int) -> Identity | None:
-        """Like `user_of` for the whole text of a token. Also returns None if the token is not remembered."""
-        key = self.remembered.get(text)
-        if key is None:
+        """Return the identity of a remembered token at the auth revision `revision`, and restart the token's TTL.
+
+        `text` is the whole token. Returns None if the token is not remembered or no longer valid.
+        """
+        token_digest = self.remembered.get(text)
+        if token_digest is None:
             return None
-        token = self._use(key, now, log_time)
+        token = self._use(token_digest, now, log_time)
         if token is None:
             return None
 
@@ -103,9 +108,9 @@ class SimpleTokens:
             token.who = Identity(token.who.user, revision)
         return token.who
 
-    def _use(self, key: bytes, now: float, log_time: int) -> _Token | None:
+    def _use(self, token_digest: bytes, now: float, log_time: int) -> _Token | None:
         """Return the token with this digest and restart its TTL. An expired token is removed."""
-        token = self._tokens.pop(key, None)
+        token = self._tokens.pop(token_digest, None)
         if token is None:
             return None
         if token.expires <= now or token.log_expires <= log_time:
@@ -113,7 +118,7 @@ class SimpleTokens:
 
         token.expires = now + self._ttl
         token.log_expires = log_time + self._ttl_ns
-        self._tokens[key] = token
+        self._tokens[token_digest] = token  # reinserted as the most recently used
         return token
 
     def clear(self) -> None:

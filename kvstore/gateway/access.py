@@ -37,7 +37,12 @@ class Access:
         origins: frozenset[str] = frozenset(),
         token_header: str = "",
     ) -> None:
-        """gateway: None if /v3/ is not served. hosts, origins: the allowed values; "*" allows all."""
+        """Set the rules.
+
+        gateway: None if /v3/ is not served.
+        hosts, origins: the allowed values; "*" allows all. An empty set allows all hosts, but no foreign origin.
+        token_header: the header in which a proxy passes the user's token, or "" if there is none.
+        """
         self._endpoints = endpoints
         self._gateway = gateway
         self._hosts = hosts
@@ -108,10 +113,12 @@ def _is_cross_origin(origin: str, host: str) -> bool:
 
 def hostname(host: str) -> str:
     """Return the value of a Host header without its port."""
-    if host.startswith("["):
-        return host[1:].partition("]")[0]
+    if host.startswith("["):  # such as [::1]:2379
+        address, _, _ = host.removeprefix("[").partition("]")
+        return address
     if host.count(":") == 1:
-        return host.partition(":")[0]
+        name, _, _ = host.partition(":")
+        return name
     return host
 
 

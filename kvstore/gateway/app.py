@@ -77,7 +77,7 @@ class Pages:
         self.health = Health(server)
         self.metrics = Metrics(server, self.health, counts)
         self._lag = LagMeter(server)
-        self._counting = asyncio.Lock()
+        self._scrape_lock = asyncio.Lock()
 
     async def version(self, request: Request) -> Response:
         cluster = self._server.versions.cluster
@@ -88,7 +88,8 @@ class Pages:
         return Response(variables(self._server), media_type="application/json; charset=utf-8")
 
     async def expose(self, request: Request) -> Response:
-        async with self._counting:  # a concurrent scrape waits here, and then reuses the cached key count
+        """Serve /metrics."""
+        async with self._scrape_lock:  # a concurrent scrape waits here, and then reuses the cached key count
             keys = await count_keys(self._server.store)
             subscriptions = await self._lag.measure()
             text = await self.metrics.exposition(keys, subscriptions)

@@ -31,7 +31,7 @@ def _is_rpc_response(scope: Any, message: Any) -> bool:
 
 
 def _outcome(status: int) -> str:
-    if status in (403, 421):
+    if status in (403, 421):  # refused because of the Origin or the Host header
         return "denied"
     if status >= 400:
         return "failed"
@@ -39,6 +39,7 @@ def _outcome(status: int) -> str:
 
 
 def _record(stream: AuditStream, scope: Any, status: int) -> None:
+    """Add an event if the audit policy wants it. All of these requests have the kind "status"."""
     outcome = _outcome(status)
     is_audited_denial = outcome == "denied" and stream.settings.wants("denied")
     if not is_audited_denial and not stream.settings.wants("status"):
@@ -52,6 +53,7 @@ def _record(stream: AuditStream, scope: Any, status: int) -> None:
         "address": address_of(peer) if peer else "",
     }
     if forwarded_for := dict(scope["headers"]).get(b"x-forwarded-for"):
+        # Keep the end of a long list, which the nearest proxies have written.
         event["forwarded_for"] = forwarded_for.decode("latin-1")[-TEXT_MAX:]
     event["request"] = {"method": scope.get("method", "GET")[:TEXT_MAX], "path": scope["path"][:TEXT_MAX]}
     event["outcome"] = outcome

@@ -48,7 +48,7 @@ class Health:
         self.responses = {True: 0, False: 0}  # counts of /health responses, by whether the member was healthy
         self.last_results: dict[tuple[str, str], bool] = {}  # the last result of each check, by (livez or readyz, name)
         self.checks: Counter[tuple[str, str, bool]] = Counter()  # the number of times that each result occurred
-        self._checks: dict[str, dict[str, Check]] = {
+        self._checks_by_endpoint: dict[str, dict[str, Check]] = {
             "livez": {"serializable_read": self._serializable_read},
             "readyz": {
                 "data_corruption": self._data_corruption,
@@ -60,26 +60,26 @@ class Health:
         }
         self._audit = STREAM.get()
         if self._audit is not None and self._audit.settings.refuses:
-            self._checks["readyz"]["audit_log"] = self._audit_log
+            self._checks_by_endpoint["readyz"]["audit_log"] = self._audit_log
 
     def routes(self) -> Iterable[Route]:
         yield Route("/health", self.health)
-        for kind, checks in self._checks.items():
+        for endpoint, checks in self._checks_by_endpoint.items():
             for name in checks:
-                yield Route(f"/{kind}/{name}", partial(self._run_checks, kind, [name]))
-            yield Route(f"/{kind}", partial(self._run_all_checks, kind))
+                yield Route(f"/{endpoint}/{name}", partial(self._run_checks, endpoint, [name]))
+            yield Route(f"/{endpoint}", partial(self._run_all_checks, endpoint))
 
     async def health(self, request: Request) -> Response:
         serializable = request.query_params.get("serializable") == "true"
         excluded = set(request.query_params.getlist("exclude"))
-        reason = await self._reason(serializable, excluded)
+        reason = await self._failure_reason(serializable, excluded)
 
         healthy = not reason
         self.responses[healthy] += 1
         body = json.dumps({"health": "true" if healthy else "false", "reason": reason}, separators=(",", ":"))
         return PlainTextResponse(body) if healthy else failure(503, body)
 
-    async def _reason(self, serializable: bool, excluded: set[str]) -> str:
+    async def _failure_reason(self, serializable: bool, excluded: set[str]) -> str:
         """Return why /health fails, or "" if the member is healthy."""
         for alarm in alarms(self._server):
             if alarm not in excluded:
@@ -93,21 +93,21 @@ class Health:
             return NO_LEADER
         return f"RANGE ERROR:{error}" if error else ""
 
-    async def _run_all_checks(self, kind: str, request: Request) -> Response:
+    async def _run_all_checks(self, endpoint: str, request: Request) -> Response:
         excluded = request.query_params.getlist("exclude")
-        names = [name for name in self._checks[kind] if name not in excluded]
-        return await self._run_checks(kind, names, request)
+        names = [name for name in self._checks_by_endpoint[endpoint] if name not in excluded]
+        return await self._run_checks(endpoint, names, request)
 
-    async def _run_checks(self, kind: str, names: list[str], request: Request) -> Response:
+    async def _run_checks(self, endpoint: str, names: list[str], request: Request) -> Response:
         """Run the named checks of /livez or /readyz, and record their results for /metrics."""
         report = ""
         is_healthy = True
         for name in names:
-            check = self._checks[kind][name]
+            check = self._checks_by_endpoint[endpoint][name]
             reason = await check()
             has_passed = not reason
-            self.last_results[kind, name] = has_passed
-            self.checks[kind, name, has_passed] += 1
+            self.last_results[endpoint, name] = has_passed
+            self.checks[endpoint, name, has_passed] += 1
             if not has_passed:
                 is_healthy = False
                 report += f"[-]{name} failed: {reason}\n"
@@ -119,7 +119,7 @@ class Health:
         details = report if "verbose" in request.query_params else ""
         return PlainTextResponse(f"{details}ok\n", headers=NOSNIFF)
 
-    # The checks
+    # The checks. Each returns the reason for its failure, or "" if it passes.
 
     async def _data_corruption(self) -> str:
         if CORRUPT in alarms(self._server):
@@ -128,7 +128,7 @@ class Health:
 
     async def _serializable_read(self) -> str:
         try:
-            with self._server.store.view():
+            with self._server.store.view():  # opening a view of the store is the whole test
                 return ""
         except Exception as error:  # any error here means that this member cannot serve reads
             return " ".join(str(error).split()) or type(error).__name__
@@ -136,7 +136,7 @@ class Health:
     async def _linearizable_read(self) -> str:
         server = self._server
         if server.node.fitness.condition is Condition.STALLED:
-            return await self._fitness()
+            return await self._fitness()  # report the cause at once, without waiting for the read to time out
         try:
             async with asyncio.timeout(server.config.request_timeout):
                 await server.linearizable()
@@ -147,7 +147,7 @@ class Health:
         return ""
 
     async def _fitness(self) -> str:
-        """A slow member passes: it serves its clients, and must not hold up a rolling update."""
+        """Fail if the member is stalled. A slow one passes: it serves clients, and must not block a rolling update."""
         fitness = self._server.node.fitness
         if fitness.condition is Condition.STALLED:
             return f"member {self._server.config.name} is {fitness.problem}"

@@ -6,6 +6,8 @@
 
 app.py takes time and memory to load. On the gRPC port it is loaded by the first HTTP/1.1 request, because many
 members never receive one.
+
+A "handover" is an HTTP/1.1 server without a socket of its own: listeners hand their connections over to it.
 """
 
 import asyncio
@@ -74,14 +76,15 @@ class HttpPorts:
         return await listener.start(urls)
 
     async def handovers(self) -> "Handovers":
+        """Return the HTTP/1.1 servers. The first call loads them."""
         if self._loading is None:
             self._loading = asyncio.create_task(self._load())
         return await asyncio.shield(self._loading)  # other requests may be waiting for the same task
 
     async def _load(self) -> "Handovers":
         """Import app.py in a thread, because that takes 80 ms or more."""
-        loaded = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.app")
-        self._handovers = loaded.Handovers(self._config, self._server, self._local)
+        app_module = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.app")
+        self._handovers = app_module.Handovers(self._config, self._server, self._local)
         return self._handovers
 
     async def stop(self, grace: float) -> None:
@@ -109,6 +112,7 @@ class Shared:
         await handovers.clients.app(scope, receive, send)
 
     def take(self, transport: asyncio.Transport, received: bytes) -> None:
+        """Take over a connection from which `received` has already been read."""
         if self._handover is not None:
             self._handover.take(transport, received)
             return

@@ -21,7 +21,7 @@ from starlette.routing import Route
 from kvstore.gateway.health import failure
 
 FOLDER: Final = Path(__file__).parents[1] / "ui"
-NAME: Final = re.compile(r"(?:components/|lib/|views/)?[a-z-]{1,64}\.(html|js|css|svg)")
+NAME: Final = re.compile(r"(?:components/|lib/|views/)?[a-z-]{1,64}\.(html|js|css|svg)")  # such as views/keys.js
 TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",

@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
 def variables(server: "KvServer") -> str:
     """Return the body of /debug/vars, with one variable per line. The variable `kvstore` replaces Go's `memstats`."""
+    descriptor_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     values = {
         "cmdline": redact_arguments(sys.orig_argv),
-        "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "file_descriptor_limit": descriptor_limit,
         "kvstore": {
             "version": VERSION,
             "pid": os.getpid(),
@@ -56,4 +57,5 @@ def _raft(server: "KvServer") -> dict[str, Any]:
 
 
 def _state(name: str) -> str:
+    """Spell a state as etcd does: PRE_CANDIDATE becomes StatePreCandidate."""
     return "State" + name.title().replace("_", "")

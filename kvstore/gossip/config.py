@@ -27,9 +27,11 @@ class Config:
         suspicion.
         """
         shortest = self.suspicion_factor * max(1.0, log10(members)) * self.probe_interval
-        if self.confirmations > members - 2:
+        possible_confirmations = members - 2  # all but the suspect and its first accuser
+        if self.confirmations > possible_confirmations:
             return shortest  # the cluster is too small for that many confirmations
         longest = shortest * self.suspicion_stretch
+        # Lifeguard's formula: the time falls with the logarithm of the number of confirmations.
         reduction = (longest - shortest) * log(confirmed + 1) / log(self.confirmations + 1)
         return max(shortest, longest - reduction)
 
@@ -41,4 +43,5 @@ class Config:
         return round(self.helpers * max(1.0, log10(members)))
 
     def spread_times(self, members: int) -> int:
+        """Return how many times each update is sent in a cluster of this size."""
         return self.spread_factor * ceil(log10(members + 1))

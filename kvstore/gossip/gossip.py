@@ -3,6 +3,9 @@
 probe begins --timeout--> asks helpers --interval--> no ack: suspects it -----------> next probe
       |                        |                                                         ^
       +------ ACK -------------+---------------------------------------------------------+
+
+The protocol is SWIM with the Lifeguard extensions. A helper is a member that is asked to ping the target on our behalf.
+An incarnation is a version number that only the member itself raises, to refute a suspicion.
 """
 
 from collections.abc import Callable, Iterable
@@ -65,15 +68,15 @@ class Gossip:
         self.records: dict[int, Record] = {}
         # Called with a member, its old state and its new state.
         self.on_change: Callable[[int, State, State], None] | None = None
-        self._below = below
+        self._random_below = below
         self._broadcasts = Broadcasts()
         self._broadcasts.add(Update(own, State.ALIVE, incarnation, own))
-        self._everybody: list[int] = []  # the other members; `_choose` shuffles this list
-        self._turn: list[int] = []  # the members still to probe in this round; the last one is next
+        self._others: list[int] = []  # the other members; `_choose` shuffles this list
+        self._probe_order: list[int] = []  # the members still to probe in this round; the last one is next
         self._suspicions: dict[int, _Suspicion] = {}  # by member
         self._probe: _Probe | None = None
         self._indirect_pings: dict[int, _IndirectPing] = {}  # keyed by the number of the ping that this member sent
-        self._number = 0
+        self._number = 0  # the number of the last ping that this member has sent
         # The first probe is delayed at random, so that members that start together do not probe at the same time.
         self._next_probe = now + self.config.probe_interval * below(1000) / 1000
         self._next_spread = now
@@ -87,8 +90,13 @@ class Gossip:
             self._broadcasts.drop(member)
         for member in sorted(others - self.records.keys()):
             self.records[member] = Record(now)
-            self._turn.insert(self._below(len(self._turn) + 1), member)
-        self._everybody = sorted(others)
+            position = self._random_below(len(self._probe_order) + 1)
+            self._probe_order.insert(position, member)
+        self._others = sorted(others)
+
+    @property
+    def _cluster_size(self) -> int:
+        return len(self.records) + 1  # this member has no record of itself
 
     # Time
 
@@ -108,32 +116,33 @@ class Gossip:
         if self._broadcasts and now >= self._next_spread:
             self._next_spread = now + self.config.spread_interval
             for member in self._choose(self.config.spread_members, self._is_reachable):
-                if self._broadcasts:
-                    messages.append(self._message(member, Kind.NEWS))
+                if self._broadcasts:  # the previous message may have used up the updates
+                    messages.append(self._build_message(member, Kind.NEWS))
         return messages
 
     def _begin_probe(self, now: float, messages: list[Message]) -> None:
         self._next_probe = now + self.config.probe_interval * (1 + self.health_score)
         self._probe = None
         while self.records:
-            if not self._turn:
-                self._turn = self._choose(len(self.records), lambda member: True)
-            member = self._turn.pop()
+            if not self._probe_order:
+                self._probe_order = self._choose(len(self.records), lambda member: True)
+            member = self._probe_order.pop()
             if member in self.records:
                 self._probe = _Probe(member, self._next_number(), now)
-                messages.append(self._message(member, Kind.PING, self._probe.number))
+                messages.append(self._build_message(member, Kind.PING, self._probe.number))
                 return
 
     def _ask_helpers(self, now: float, probe: _Probe, messages: list[Message]) -> None:
+        """Ask other members to ping the probe's target, once the direct ping has timed out."""
         if now < probe.began + self.config.probe_timeout * (1 + self.health_score):
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
             return  # skip indirect pings: a dead member announces its own return
 
-        count = self.config.helpers_among(len(self.records) + 1)
+        count = self.config.helpers_among(self._cluster_size)
         helpers = self._choose(count, lambda member: member != probe.member and self._is_reachable(member))
         probe.helpers = len(helpers)
-        messages += [self._message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
+        messages += [self._build_message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
 
     def _finish_probe(self, now: float) -> None:
         """Evaluate the last probe, whose interval has ended."""
@@ -171,7 +180,7 @@ class Gossip:
         indirect = self._indirect_pings.pop(number)
         if indirect.requester not in self.records:
             return []
-        return [self._message(indirect.requester, outcome, indirect.number)]
+        return [self._build_message(indirect.requester, outcome, indirect.number)]
 
     # Messages
 
@@ -188,7 +197,7 @@ class Gossip:
         number = message.number
         probe = self._probe
         if kind is Kind.PING:
-            return [self._message(sender, Kind.ACK, number)]
+            return [self._build_message(sender, Kind.ACK, number)]
         if kind is Kind.ASK:
             return self._ping_for(now, message)
         if kind is Kind.ACK and number in self._indirect_pings:
@@ -201,16 +210,21 @@ class Gossip:
         return []
 
     def _ping_for(self, now: float, message: Message) -> list[Message]:
+        """Act as a helper: ping the member that an ASK names."""
         if message.about not in self.records:
-            return [self._message(message.sender, Kind.NACK, message.number)]
+            return [self._build_message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
         # The timeout is short, so that the NACK reaches the requester before the requester's probe ends.
         until = now + 0.6 * self.config.probe_timeout
         self._indirect_pings[number] = _IndirectPing(message.sender, message.number, until)
-        return [self._message(message.about, Kind.PING, number)]
+        return [self._build_message(message.about, Kind.PING, number)]
 
-    def _message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
-        updates = self._broadcasts.take(self.config.updates_max, self.config.spread_times(len(self.records) + 1))
+    def _build_message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
+        """Build a message, and piggyback pending updates on it, which counts as one transmission of each.
+
+        `number` identifies the ping, if any. `about` is the member that an ASK wants pinged.
+        """
+        updates = self._broadcasts.take(self.config.updates_max, self.config.spread_times(self._cluster_size))
         record = self.records[to]
         if record.state is not State.ALIVE:  # the recipient must learn of the suspicion, so that it can refute it
             updates.append(Update(to, record.state, record.incarnation, self.own))
@@ -231,27 +245,30 @@ class Gossip:
         record = self.records.get(member)
         if record is None or incarnation < record.incarnation:
             return
+        # Within one incarnation, only a worse state is news: ALIVE < SUSPECT < DEAD.
         if incarnation == record.incarnation and state <= record.state:
             if state is State.SUSPECT and record.state is State.SUSPECT:
                 self._confirm(update)
             return
 
-        before = record.state
-        is_first = not record.incarnation
+        old_state = record.state
+        is_first_update = not record.incarnation
         record.state = state
         record.incarnation = incarnation
         self._suspicions.pop(member, None)
         if state is State.SUSPECT:
-            self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})
-        if (state is State.DEAD) != (before is State.DEAD):
+            self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(confirmed=0), {by})
+        is_dead = state is State.DEAD
+        was_dead = old_state is State.DEAD
+        if is_dead != was_dead:
             record.since = now
 
         # If the first update about a member changes no state, do not forward it. It is new to us only because we have
         # just started, and the other members already have it.
-        if state is not before or not is_first:
+        if state is not old_state or not is_first_update:
             self._broadcasts.add(update)
-        if state is not before and self.on_change is not None:
-            self.on_change(member, before, state)
+        if state is not old_state and self.on_change is not None:
+            self.on_change(member, old_state, state)
 
     def _confirm(self, update: Update) -> None:
         """Shorten a suspicion that one more member shares, and pass that on."""
@@ -263,7 +280,7 @@ class Gossip:
             self._broadcasts.add(update)
 
     def _suspicion_seconds(self, confirmed: int) -> float:
-        return self.config.suspicion_seconds(len(self.records) + 1, confirmed)
+        return self.config.suspicion_seconds(self._cluster_size, confirmed)
 
     # Random choices
 
@@ -273,15 +290,15 @@ class Gossip:
     def _choose(self, count: int, fits: Callable[[int], bool]) -> list[int]:
         """Return up to `count` distinct random members that satisfy `fits`."""
         chosen: list[int] = []
-        everybody = self._everybody
+        candidates = self._others
         # A Fisher-Yates shuffle that stops as soon as it has enough members.
-        for position in range(len(everybody)):
+        for position in range(len(candidates)):
             if len(chosen) == count:
                 break
-            other = position + self._below(len(everybody) - position)
-            everybody[position], everybody[other] = everybody[other], everybody[position]
-            if fits(everybody[position]):
-                chosen.append(everybody[position])
+            other = position + self._random_below(len(candidates) - position)
+            candidates[position], candidates[other] = candidates[other], candidates[position]
+            if fits(candidates[position]):
+                chosen.append(candidates[position])
         return chosen
 
     def _next_number(self) -> int:

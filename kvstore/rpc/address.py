@@ -15,7 +15,7 @@ from kvstore.rpc.certificate_address import is_address
 from kvstore.rpc.names import look_up
 
 UNIX: Final = "unix:"
-HEAD_START_SECONDS: Final = 0.25
+HEAD_START_SECONDS: Final = 0.25  # how long one of a host's addresses is tried before the next one joins the race
 RACE_SECONDS: Final = 0.5  # all addresses are tried within this time, which is half of a connection attempt
 
 
@@ -26,7 +26,8 @@ def host_port(target: str) -> str:
     """
     if path := unix_path(target):
         return UNIX + path
-    if is_unix(target) and "//" not in target and target != UNIX:
+    is_unix_address = is_unix(target) and "//" not in target and target != UNIX
+    if is_unix_address:
         return target
 
     if "://" not in target:
@@ -79,7 +80,7 @@ async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], sk
     host, port = split(address)
     if options.get("ssl") and not options.get("server_hostname"):
         options["server_hostname"] = host
-    if is_address(host):
+    if is_address(host):  # an IP address needs no lookup
         await loop.create_connection(protocol, host, port, **options)
         return
 
@@ -128,7 +129,7 @@ async def _race(candidates: Sequence[Any]) -> socket.socket:
         try:
             await asyncio.gather(*running, return_exceptions=True)  # the loop must forget a socket before it is closed
         except asyncio.CancelledError:
-            winner = None
+            winner = None  # nobody will receive this socket, so it is closed too
             raise
         finally:
             for sock in sockets:

@@ -80,18 +80,19 @@ class Admission:
         """If `of_its_address` is set, the caller must also check each connection with `admits_address`."""
         self._allowed = allowed
         self.of_its_address = of_its_address
-        self._revoked: frozenset[int] = frozenset()
-        self._trusted: frozenset[bytes] = frozenset()
+        self._revoked_serials: frozenset[int] = frozenset()
+        self._trusted_cas: frozenset[bytes] = frozenset()
         self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # the SSL contexts created since the last removal of a CA
         self._watched: list[Any] = []  # the transports that `update` checks again
 
     def update(self, context: ssl.SSLContext, trusted: frozenset[bytes], revoked: frozenset[int]) -> None:
         """Install a new SSL context, CAs and revocations, and close connections that are no longer trusted."""
-        if not self._trusted <= trusted:
+        removed_cas = self._trusted_cas - trusted
+        if removed_cas:
             self._contexts.clear()
         self._contexts.add(context)
-        self._trusted = trusted
-        self._revoked = revoked
+        self._trusted_cas = trusted
+        self._revoked_serials = revoked
         self.forget_closed()
         for transport in self._watched:
             if self.refusal(transport):
@@ -108,13 +109,13 @@ class Admission:
     def admits(self, transport: Any) -> bool:
         """Return whether the connection is admitted, and start watching it. Refusals are logged."""
         self.watch(transport)
-        return _is_admitted(transport, self.refusal(transport))
+        return _admit_or_log(transport, self.refusal(transport))
 
     async def admits_address(self, transport: Any) -> bool:
         """Return whether the certificate matches the client's address. This can take seconds."""
-        host = transport.get_extra_info("peername")[0]
+        host = transport.get_extra_info("peername")[0]  # of (host, port, ...)
         reason = await certificate_address.refusal(transport.get_extra_info("peercert"), host)
-        return _is_admitted(transport, reason)
+        return _admit_or_log(transport, reason)
 
     def refusal(self, transport: Any) -> str:
         """Return why a connection is refused after its handshake, or "" if it is admitted."""
@@ -122,9 +123,9 @@ class Admission:
         if not certificate:
             return self._allowed.refusal(certificate)
 
-        if self._revoked:
+        if self._revoked_serials:
             serial_number = str(certificate["serialNumber"])
-            if int(serial_number, 16) in self._revoked:
+            if int(serial_number, 16) in self._revoked_serials:
                 return f"its certificate {serial_number} is revoked"
 
         # Connections through a relay process skip the next check, because the relay checks the CA itself.
@@ -134,7 +135,8 @@ class Admission:
         return self._allowed.refusal(certificate)
 
 
-def _is_admitted(transport: Any, reason: str) -> bool:
+def _admit_or_log(transport: Any, reason: str) -> bool:
+    """Return True if there is no reason to refuse the connection. Otherwise log the refusal."""
     if reason:
         log.warning("refused a connection", peer=str(transport.get_extra_info("peername")), reason=reason)
     return not reason

@@ -22,7 +22,7 @@ log = structlog.get_logger(__name__)
 Metadata: TypeAlias = Mapping[str, str | bytes]
 Answer: TypeAlias = Callable[[str, bytes, Metadata], Awaitable[bytes]]  # (method, request, metadata); raises KvError
 
-KV_ERROR: Final = "kvstore-error"
+KV_ERROR: Final = "kvstore-error"  # the trailer that marks an error as the remote member's own
 PEER: Final = ":peer"  # the key under which a handler finds the caller's address in the metadata
 
 
@@ -49,6 +49,7 @@ async def _handle(name: str, answer: Answer, request: bytes, context: Any) -> by
 async def call(channel: Any, path: str, request: bytes, timeout: float, metadata: list[tuple[str, str]]) -> bytes:
     """Call a peer. Raises KvError; after TIMEOUT or TIMEOUT_CONNECTION_LOST the outcome of the request is unknown."""
     try:
+        # Without a serializer and a deserializer, the call takes and returns bytes.
         response: bytes = await channel.unary_unary(path, None, None)(request, timeout=timeout, metadata=metadata)
     except grpc.aio.AioRpcError as error:
         raise _translated(error) from None
@@ -56,7 +57,8 @@ async def call(channel: Any, path: str, request: bytes, timeout: float, metadata
 
 
 def _translated(error: grpc.aio.AioRpcError) -> KvError:
-    code = Code(error.code().value[0])
+    number, _name = error.code().value
+    code = Code(number)
     text = error.details() or ""
     metadata: Any = error.trailing_metadata() or ()
     if KV_ERROR in dict(metadata):

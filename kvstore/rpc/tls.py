@@ -23,7 +23,7 @@ log = LazyLogger(__name__)
 ALPN: Final = ("h2", "http/1.1")
 GRPCIO_KEEPS_FILES: Final = "with --rpc=grpcio, some connections keep the old certificates until this member restarts"
 RELOAD_SECONDS: Final = 1.0  # how often the files are checked for changes
-_PEM_BODY: Final = re.compile(rb"CERTIFICATE-----([^-]+)-----END")
+_PEM_BODY: Final = re.compile(rb"CERTIFICATE-----([^-]+)-----END")  # the base64 between BEGIN and END
 
 
 class Reloadable(Protocol):
@@ -150,6 +150,7 @@ class ServerTls:
         stamp = self.stamp()
 
         def renewed() -> Any:
+            """Return a new certificate configuration, or None to make grpcio keep the current one."""
             nonlocal stamp
             try:
                 new_stamp = self.stamp()
@@ -251,6 +252,7 @@ class LiveTls:
             self._make_context = tls.context
             self.admission = Admission(tls.allowed)
         self._files = (tls.cert_file, tls.key_file, self._ca_file, tls.crl_file)
+        self._loaded_stamp: tuple[tuple[int, ...], ...] = ()  # identifies the versions of the files in use
         self._logged_error = ""  # the last error that was logged
         self.context = _ReplaceableContext(ssl.PROTOCOL_TLS_SERVER)
 
@@ -264,14 +266,14 @@ class LiveTls:
         context = self._make_context()
         revoked = read_revoked(self.tls.crl_file) if self.tls.crl_file is not None else frozenset()
 
-        self._stamp = stamp
+        self._loaded_stamp = stamp
         self.context.current = context
         self.admission.update(context, trusted, revoked)
 
     def load_if_changed(self) -> bool:
         """Reload the files if they have changed, and return whether they had. Raises the same errors as `load`."""
         self.admission.forget_closed()
-        if _stamp(self._files) == self._stamp:
+        if _stamp(self._files) == self._loaded_stamp:
             return False
         self.load()
         return True

@@ -32,12 +32,14 @@ class AuditRule:
 
 
 def _overlaps(prefix: bytes, low: bytes, high: bytes | None) -> bool:
+    """Whether some key of [low, high) has the prefix. A `high` of None means no upper end."""
     if low >= prefix:
         return low.startswith(prefix)
     return high is None or prefix < high
 
 
 def _covers(prefix: bytes, low: bytes, high: bytes | None) -> bool:
+    """Whether every key of [low, high) has the prefix."""
     if high is None or not low.startswith(prefix):
         return False
     prefix_end = prefix[:-1] + bytes([prefix[-1] + 1])  # a prefix is UTF-8, which has no byte 0xff
@@ -47,10 +49,11 @@ def _covers(prefix: bytes, low: bytes, high: bytes | None) -> bool:
 @dataclass(frozen=True, slots=True)
 class AuditSettings:
     path: Path  # "-" means standard output
-    rules: tuple[AuditRule, ...] = (AuditRule(("login", "denied", "write")),)
+    rules: tuple[AuditRule, ...] = (AuditRule(kinds=("login", "denied", "write")),)
     refuses: bool = False  # whether requests are refused while the stream cannot be written
 
     def wants(self, kind: str, user: str = "", low: bytes = b"", high: bytes | None = b"") -> bool:
+        """Whether to log a request for the keys [low, high). The default range is that of a request without keys."""
         for rule in self.rules:
             if rule.matches(kind, user, low, high):
                 return rule.log

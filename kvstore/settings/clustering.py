@@ -6,9 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
-from kvstore.settings.values import (
-    Values,
-)
+from kvstore.settings.values import Values
 
 _NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-cluster"
 
@@ -31,13 +29,15 @@ def check_unix_peers(values: Values) -> None:
 
 def join_urls(values: Values) -> tuple[str, ...]:
     """Return the peer URLs of --join. An address without a scheme gets the scheme of this member's peer port."""
-    scheme = values.urls("listen-peer-urls")[0].partition("://")[0]
+    own_url = values.urls("listen-peer-urls")[0]
+    scheme, _, _ = own_url.partition("://")
     urls = tuple(part if "://" in part else f"{scheme}://{part}" for part in values.listed("join"))
     for url in urls:
         if unix_path(url):
             raise values.error("join", _NO_UNIX_PEERS)
         if url_problem(url):
-            raise values.error("join", f"{url.partition('://')[2]!r} is not HOST:PORT, such as 10.0.0.1:2380")
+            _, _, address = url.partition("://")
+            raise values.error("join", f"{address!r} is not HOST:PORT, such as 10.0.0.1:2380")
     has_initial_cluster = values.given("initial-cluster")
     if urls and (has_initial_cluster or values.text("initial-cluster-state") == "existing"):
         raise values.error("join", "replaces --initial-cluster and --initial-cluster-state; omit them")
@@ -57,12 +57,14 @@ def srv_discovery(values: Values) -> Discovery:
 
 
 def bootstrap_expect(values: Values, peers_to_join: tuple[str, ...], discovery: Discovery) -> int:
-    count = values.integer("bootstrap-expect", 0, 100)
-    if count not in (0, len(set(peers_to_join))) and not discovery.domain:
+    """Return how many members bootstrap the cluster together, or 0 if the flag is not set."""
+    count = values.integer("bootstrap-expect", low=0, high=100)
+    listed_count = len(set(peers_to_join))
+    if count > 0 and count != listed_count and not discovery.domain:
         raise values.error(
             "bootstrap-expect",
             f"--join must list the peer addresses of all {count} members that bootstrap the cluster, including this "
-            f"one; it has {len(set(peers_to_join))}",
+            f"one; it has {listed_count}",
         )
     return count
 
@@ -78,7 +80,7 @@ def _has_data(data_dir: Path) -> bool:
 def initial_cluster(
     values: Values, name: str, peer_urls: tuple[str, ...], data_dir: Path
 ) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return the members of a new cluster, sorted by name. This member's own entry is validated as in etcd."""
+    """Return (name, peer URLs) for each member of a new cluster, sorted. Our own entry is validated as in etcd."""
     text = values.text("initial-cluster")
     if not text:
         return ((name, peer_urls),)

@@ -26,10 +26,7 @@ from kvstore.settings.listeners import CLIENT_LISTENERS, PEER_LISTENERS, check_l
 from kvstore.settings.oidc import oidc_options, second_oidc_options
 from kvstore.settings.sources import merge_sources
 from kvstore.settings.tls import TlsFiles, tls_files
-from kvstore.settings.values import (
-    SettingsError,
-    Values,
-)
+from kvstore.settings.values import SettingsError, Values
 
 MEMBER_NAME_MAX: Final = 256
 SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes per second; at a lower rate a snapshot would never finish
@@ -37,9 +34,11 @@ STORE_CACHE_BYTES_MIN: Final = 1 << 20  # a lower number was probably meant as m
 STORE_OPEN_FILES_MIN: Final = 20  # RocksDB's minimum
 HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at least this many heartbeats
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
-ANYWHERE: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
+JOINING_PEER_LISTENER: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
 # The default interval of watch progress notifications; as in etcd, 0 means this default.
 PROGRESS_SECONDS: Final = 600.0
+_INTERVAL_SECONDS_MIN: Final = 0.1  # for hash checks and progress notifications; a shorter interval is raised to this
+_BARE_NUMBER: Final = re.compile(r"[\d.]+")  # such as 7 or 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,12 +65,13 @@ class ServerConfig:
     enable_grpc_reflection: bool = False
     cors: frozenset[str] = frozenset()  # origins whose web pages may use the HTTP API; "*" allows all
     host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
-    relays: int = 0
+    relays: int = 0  # the number of child processes that handle client sockets and TLS
     rpc: str = ""  # the gRPC implementation, one of kvstore.rpc.FRONTS; "" selects the default
     client_tls: TlsFiles | None = None
     peer_tls: TlsFiles | None = None
     advertise_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     initial_advertise_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
+    # The name and the peer URLs of each member.
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = (("default", (LOCAL_PEER,)),)
     # True if the user set the initial cluster or its token. If so, they are checked against any existing data.
     initial_cluster_given: bool = False
@@ -171,13 +171,13 @@ def _backup_url(values: Values) -> str:
     if url and "://" not in url:
         raise values.error("backup-url", "must be a URL such as s3://BUCKET/FOLDER")
     try:
-        parse_location(url)
+        parse_location(url)  # only to validate it
     except ValueError as error:
         raise SettingsError(f"--backup-url={redact_urls(url)}: {error}") from None
     return url
 
 
-def _on_bootstrap(values: Values) -> str:
+def _backup_on_bootstrap(values: Values) -> str:
     flag = "backup-on-bootstrap"
     has_destination = values.text("backup-url") or values.text("backup-dir")
     if values.text(flag) != "warn" and not has_destination:
@@ -185,33 +185,33 @@ def _on_bootstrap(values: Values) -> str:
     return values.text(flag)
 
 
-def _log_retention(values: Values) -> float:
+def _backup_log_retention(values: Values) -> float:
     """Parse --backup-log-retention.
 
     A unit is required, because a bare 7 that was meant as days would be read as seconds.
     """
     flag = "backup-log-retention"
     text = values.text(flag)
-    if text != "0" and re.fullmatch(r"[\d.]+", text):
+    if text != "0" and _BARE_NUMBER.fullmatch(text):
         raise values.error(flag, f"{text} has no unit: write for example {text}h or {text}d")
     return values.seconds(flag)
 
 
-def _retention(values: Values) -> float:
+def _compaction_retention(values: Values) -> float:
     """Parse the auto-compaction retention. As in etcd, a bare number means hours in periodic mode."""
     flag = "auto-compaction-retention"
     if values.text("auto-compaction-mode") == "revision":
-        return values.integer(flag, 0)
+        return values.integer(flag, low=0)
     text = values.text(flag)
     if text.isdecimal():
-        return values.integer(flag, 0, 100_000) * UNIT_SECONDS["h"]
-    if re.fullmatch(r"[\d.]+", text):
+        return values.integer(flag, low=0, high=100_000) * UNIT_SECONDS["h"]
+    if _BARE_NUMBER.fullmatch(text):
         raise values.error(flag, f"{text} has no clear unit: write {text}h for hours, or for example 30m")
     return values.seconds(flag)
 
 
-def _pace(values: Values) -> int:
-    pace = values.integer("snapshot-bytes-per-second", 0)
+def _snapshot_rate(values: Values) -> int:
+    pace = values.integer("snapshot-bytes-per-second", low=0)
     if 0 < pace < SNAPSHOT_PACE_MIN:
         raise values.error(
             "snapshot-bytes-per-second", f"{pace} must be 0 (the default rate) or at least {SNAPSHOT_PACE_MIN}"
@@ -228,8 +228,8 @@ def _auth(values: Values) -> AuthSettings:
         jwt=jwt,
         oidc=oidc_options(values),
         second_oidc=second_oidc_options(values),
-        token_ttl=values.integer("auth-token-ttl", 1),
-        bcrypt_cost=values.integer("bcrypt-cost", 4, 31),
+        token_ttl=values.integer("auth-token-ttl", low=1),
+        bcrypt_cost=values.integer("bcrypt-cost", low=4, high=31),
         by_certificate=values.boolean("client-cert-auth"),
     )
 
@@ -246,7 +246,7 @@ def _name(values: Values) -> str:
 
 
 def _zero_or_at_least(values: Values, flag: str, minimum: int) -> int:
-    if values.integer(flag, 0) == 0:
+    if values.integer(flag, low=0) == 0:
         return 0
     return values.integer(flag, minimum)
 
@@ -257,8 +257,8 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         raise values.error(
             "listen-client-urls", "--advertise-client-urls is also required, to tell clients how to reach this member"
         )
-    heartbeat = values.integer("heartbeat-interval", 1)
-    election = values.integer("election-timeout", 1, ELECTION_TIMEOUT_MS_MAX)
+    heartbeat = values.integer("heartbeat-interval", low=1)
+    election = values.integer("election-timeout", low=1, high=ELECTION_TIMEOUT_MS_MAX)
     if election < HEARTBEATS_PER_ELECTION * heartbeat:
         raise values.error(
             "election-timeout", f"{election} ms must be at least 5 times --heartbeat-interval ({heartbeat} ms)"
@@ -270,7 +270,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     joins = bool(peers_to_join or discovery.domain)
     listen_peer_urls = listen_urls(values, "listen-peer-urls")
     if joins and not values.given("listen-peer-urls"):
-        listen_peer_urls = (ANYWHERE,)
+        listen_peer_urls = (JOINING_PEER_LISTENER,)
     # A joining member can discover the address at which its peers reach it.
     finds_itself = joins and not values.given("initial-advertise-peer-urls")
     peer_urls = () if finds_itself else values.urls("initial-advertise-peer-urls")
@@ -280,8 +280,8 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     may_forward = joins or values.given("learner-forwards")
 
     data_dir = Path(values.text("data-dir") or f"{name}.kvstore")
-    client_tls = tls_files(values, "", CLIENT_LISTENERS, data_dir, notes)
-    peer_tls = tls_files(values, "peer-", PEER_LISTENERS, data_dir, notes)
+    client_tls = tls_files(values, prefix="", listeners=CLIENT_LISTENERS, data_dir=data_dir, notes=notes)
+    peer_tls = tls_files(values, prefix="peer-", listeners=PEER_LISTENERS, data_dir=data_dir, notes=notes)
     return ServerConfig(
         name=name,
         data_dir=data_dir,
@@ -295,7 +295,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         enable_grpc_reflection=values.boolean("enable-grpc-reflection"),
         cors=frozenset(values.listed("cors")),
         host_whitelist=frozenset(values.listed("host-whitelist")),
-        relays=values.integer("relays", 0, 64),
+        relays=values.integer("relays", low=0, high=64),
         rpc=values.text("rpc"),
         client_tls=client_tls,
         peer_tls=peer_tls,
@@ -311,50 +311,53 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         discovery=discovery,
         bootstrap_expect=bootstrap_expect(values, peers_to_join, discovery),
         strict_reconfig_check=values.boolean("strict-reconfig-check"),
-        max_learners=values.integer("experimental-max-learners", 1, 100),
+        max_learners=values.integer("experimental-max-learners", low=1, high=100),
         vote_after=values.seconds("vote-after") if requests_promotion else 0.0,
         learner_forwards=may_forward and values.boolean("learner-forwards"),
         demoted_forwards=values.boolean("learner-forwards"),
         autopilot=values.boolean("autopilot"),
-        voters_max=values.integer("voters-max", 1, 100),
+        voters_max=values.integer("voters-max", low=1, high=100),
         hold_feature_level=values.boolean("hold-feature-level"),
-        leader_priority=values.integer("leader-priority", 0, 1000),
+        leader_priority=values.integer("leader-priority", low=0, high=1000),
         replace_after=values.seconds("replace-after"),
         initial_cluster_token=values.text("initial-cluster-token"),
         heartbeat_interval=heartbeat,
         election_timeout=election,
         initial_election_tick_advance=values.boolean("initial-election-tick-advance"),
         pre_vote=values.boolean("pre-vote"),
-        snapshot_count=values.integer("snapshot-count", 1),
-        snapshot_catchup_entries=values.integer("snapshot-catchup-entries", 0),
-        snapshot_catchup_bytes=values.integer("snapshot-catchup-bytes", 0),
-        snapshot_bytes_per_second=_pace(values),
-        log_segment_bytes=values.integer("log-segment-bytes", 4096, 1 << 30),
+        snapshot_count=values.integer("snapshot-count", low=1),
+        snapshot_catchup_entries=values.integer("snapshot-catchup-entries", low=0),
+        snapshot_catchup_bytes=values.integer("snapshot-catchup-bytes", low=0),
+        snapshot_bytes_per_second=_snapshot_rate(values),
+        log_segment_bytes=values.integer("log-segment-bytes", low=4096, high=1 << 30),
         sync=values.text("sync"),
-        max_txn_ops=values.integer("max-txn-ops", 1, 100_000),
-        max_delete_keys=values.integer("max-delete-keys", 0, 100_000),  # counting more keys would block the event loop
+        max_txn_ops=values.integer("max-txn-ops", low=1, high=100_000),
+        # Counting more keys would block the event loop.
+        max_delete_keys=values.integer("max-delete-keys", low=0, high=100_000),
         max_response_memory_bytes=_zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
         store_cache_bytes=_zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
         store_open_files=_zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),
-        max_request_bytes=values.integer("max-request-bytes", 1, 64 * 1024 * 1024),
-        max_concurrent_streams=values.integer("max-concurrent-streams", 1, 2**32 - 1),
-        quota_backend_bytes=values.integer("quota-backend-bytes", -(2**62)),
+        max_request_bytes=values.integer("max-request-bytes", low=1, high=64 * 1024 * 1024),
+        max_concurrent_streams=values.integer("max-concurrent-streams", low=1, high=2**32 - 1),
+        quota_backend_bytes=values.integer("quota-backend-bytes", low=-(2**62)),
         initial_corrupt_check=values.boolean("experimental-initial-corrupt-check"),
         corrupt_check_time=values.seconds("experimental-corrupt-check-time"),
         compact_hash_check=values.boolean("experimental-compact-hash-check-enabled"),
-        compact_hash_check_time=max(values.seconds("experimental-compact-hash-check-time"), 0.1),
+        compact_hash_check_time=max(values.seconds("experimental-compact-hash-check-time"), _INTERVAL_SECONDS_MIN),
         auth=_auth(values),
         backup_dir=values.path("backup-dir"),
         backup_url=_backup_url(values),
-        backup_log_retention=_log_retention(values),
+        backup_log_retention=_backup_log_retention(values),
         backup_key_file=values.path("backup-key-file"),
-        backup_on_bootstrap=_on_bootstrap(values),
+        backup_on_bootstrap=_backup_on_bootstrap(values),
         repair_from_peers=values.boolean("repair-from-peers"),
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),
         auto_compaction_mode=values.text("auto-compaction-mode"),
-        auto_compaction_retention=_retention(values),
+        auto_compaction_retention=_compaction_retention(values),
         auto_compaction_at_quota=values.boolean("auto-compaction-at-quota"),
-        watch_progress_notify_interval=max(values.seconds("watch-progress-notify-interval") or PROGRESS_SECONDS, 0.1),
+        watch_progress_notify_interval=max(
+            values.seconds("watch-progress-notify-interval") or PROGRESS_SECONDS, _INTERVAL_SECONDS_MIN
+        ),
         measure_calls=values.text("metrics") == "extensive",
         tracing=_tracing(values, name),
         audit=audit_settings(values),
@@ -374,5 +377,5 @@ def _tracing(values: Values, name: str) -> TracingSettings | None:
         values.text("distributed-tracing-address"),
         values.text("distributed-tracing-service-name"),
         values.text("distributed-tracing-instance-id") or name,
-        values.integer("distributed-tracing-sampling-rate", 0, 1_000_000),
+        values.integer("distributed-tracing-sampling-rate", low=0, high=1_000_000),
     )

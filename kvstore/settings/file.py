@@ -22,7 +22,7 @@ UNCLEAR_MIN: Final = 10**6  # unitless numbers this large are ambiguous: 10**6 c
 def read_file(path: Path, notes: list[str]) -> RawValues:
     """Return the settings in the file. A key without a value yields "". Raises SettingsError."""
     values = {}
-    for flag, value, origin in _keys(read_lines(path, "--config-file"), path):
+    for flag, value, origin in _flatten(read_lines(path, "--config-file"), path):
         check_known(SETTINGS, flag, origin)
         text = as_text(value, origin)
         if SETTINGS[flag].kind in ("int", "duration"):
@@ -48,24 +48,27 @@ def read_lines(path: Path, option: str) -> dict[str, object]:
     return {str(key): value for key, value in (document or {}).items()}
 
 
-def _keys(content: object, path: Path, prefix: str = "", section: str = "") -> Iterator[tuple[str, object, str]]:
+def _flatten(content: object, path: Path, prefix: str = "", section: str = "") -> Iterator[tuple[str, object, str]]:
     """Yield (flag, value, origin) for each key.
 
-    For example, cert-file in peer-transport-security is --peer-cert-file.
+    For example, cert-file in peer-transport-security is --peer-cert-file. Within that section, `prefix` is "peer-" and
+    `section` is "peer-transport-security: ". At the top level, both are empty.
     """
     if not isinstance(content, dict | None):
         raise SettingsError(f"{section.removesuffix(': ')} in {path} must contain `name: value` lines")
     for key, value in (content or {}).items():
         name = f"{section}{key}"
         if not section and key in FILE_SECTIONS:
-            yield from _keys(value, path, FILE_SECTIONS[key], f"{name}: ")
+            yield from _flatten(value, path, FILE_SECTIONS[key], f"{name}: ")
         elif section and isinstance(value, dict):
-            yield from _keys(value, path, prefix, f"{name}: ")
+            yield from _flatten(value, path, prefix, f"{name}: ")
         else:
-            yield FILE_KEYS.get(name, f"{prefix}{key}"), value, f"{name} in {path}"
+            flag = FILE_KEYS.get(name, f"{prefix}{key}")  # FILE_KEYS has the irregular names
+            yield flag, value, f"{name} in {path}"
 
 
 def as_text(value: object, origin: str) -> str:
+    """Return a YAML value as it would be written on the command line. Raises SettingsError."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, list) and all(isinstance(item, (str, int)) for item in value):

@@ -4,9 +4,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.common.urls import ANY_HOSTS, is_secure, unix_path
-from kvstore.settings.values import (
-    Values,
-)
+from kvstore.settings.values import Values
 
 CLIENT_LISTENERS: Final = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
 PEER_LISTENERS: Final = ("listen-peer-urls",)
@@ -19,11 +17,14 @@ def listen_urls(values: Values, flag: str) -> tuple[str, ...]:
 
 
 def _is_covered(url: str, urls: tuple[str, ...]) -> bool:
-    """Return whether the first wildcard URL with the same scheme and port is another URL."""
+    """Return whether a wildcard URL also serves `url`, as http://0.0.0.0:2379 serves http://127.0.0.1:2379.
+
+    Of several wildcard URLs with the same scheme and port, the first covers the others.
+    """
     if unix_path(url):
         return False
     parts = urlsplit(url)
-    if not parts.port:
+    if not parts.port:  # with port 0, each URL gets a free port of its own
         return False
 
     for other_url in urls:
@@ -36,14 +37,19 @@ def _is_covered(url: str, urls: tuple[str, ...]) -> bool:
 
 
 def check_listeners(values: Values) -> None:
-    seen: dict[str, str] = {}
+    """Raise SettingsError if an address is used twice, or if a port cannot serve the schemes of its URLs."""
+    flag_by_address: dict[str, str] = {}
     for flag in (*CLIENT_LISTENERS, *PEER_LISTENERS):
         for url in values.urls(flag):
-            address = url.partition("://")[2].rstrip("/")
-            if address in seen and not address.endswith(":0"):
-                raise values.error(flag, f"{url} is already used by --{seen[address]}")
-            seen[address] = flag
-    if len({is_secure(url) for url in values.urls("listen-peer-urls")}) > 1:
+            _, _, location = url.partition("://")
+            address = location.rstrip("/")
+            has_fixed_port = not address.endswith(":0")
+            if address in flag_by_address and has_fixed_port:
+                raise values.error(flag, f"{url} is already used by --{flag_by_address[address]}")
+            flag_by_address[address] = flag
+
+    uses_tls = [is_secure(url) for url in values.urls("listen-peer-urls")]
+    if any(uses_tls) and not all(uses_tls):
         raise values.error("listen-peer-urls", "give either http:// or https:// URLs, not both")
     for url in values.urls("listen-metrics-urls"):
         if url.startswith("unixs://"):  # TLS on this port checks the client's IP address, which a Unix socket lacks

@@ -45,11 +45,11 @@ def merge_sources(
     notes: list[str] = []
     settings = _without_aliases(_from_flags(flags))
     for prefix in ("KVSTORE_", "ETCD_"):
-        _add(settings, _without_aliases(_from_variables(prefix, environment, notes)))
+        _add_missing(settings, _without_aliases(_from_variables(prefix, environment, notes)))
     empty_keys: set[str] = set()
     if "config-file" in settings:
-        empty_keys = _take_file(settings, environment, notes, alone=file_alone)
-    _add(settings, _from_flags(defaults))
+        empty_keys = _merge_file(settings, environment, notes, alone=file_alone)
+    _add_missing(settings, _from_flags(defaults))
     _apply_feature_gates(settings)
 
     for flag, value in settings.items():
@@ -72,39 +72,39 @@ def _from_variables(prefix: str, environment: Mapping[str, str], notes: list[str
     return settings
 
 
-def _add(settings: RawValues, more: RawValues) -> None:
+def _add_missing(settings: RawValues, more: RawValues) -> None:
     """Add the settings from `more` that are not already in `settings`."""
     for flag, value in more.items():
         settings.setdefault(flag, value)
 
 
-def _take_file(settings: RawValues, environment: Mapping[str, str], notes: list[str], *, alone: bool) -> set[str]:
+def _merge_file(settings: RawValues, environment: Mapping[str, str], notes: list[str], *, alone: bool) -> set[str]:
     """Add the settings from --config-file to `settings`. With `alone`, drop the settings from all other sources.
 
     Returns the keys that have no value in the file. Such a key leaves its setting at the default.
     """
-    from kvstore.settings.file import read_file
+    from kvstore.settings.file import read_file  # imported lazily, because YAML is slow to load
 
     path, file_origin = settings["config-file"]
-    keys = read_file(Path(path), notes)
-    file = _without_aliases({flag: value for flag, value in keys.items() if value.text})
+    file_entries = read_file(Path(path), notes)
+    file_settings = _without_aliases({flag: value for flag, value in file_entries.items() if value.text})
     if alone:
         others = [origin for _, origin in settings.values() if origin != file_origin]
         if others:
             notes.append(f"{', '.join(others)}: no effect, because {file_origin} overrides all other settings")
         settings.clear()
 
-    for flag, value in file.items():
+    for flag, value in file_settings.items():
         effective = settings.setdefault(flag, value)
         # Log a note if an environment variable overrides the file, since that is easy to overlook.
         if effective.text != value.text and effective.origin in environment:
             notes.append(f"{value.origin} has no effect, because {effective.origin} is set")
 
-    if "listen-client-urls" in file and "advertise-client-urls" not in settings:
+    if "listen-client-urls" in file_settings and "advertise-client-urls" not in settings:
         where = f"advertise-client-urls, which is not in {path}"
         settings["advertise-client-urls"] = RawValue(LOCAL_CLIENT, where)
         notes.append(f"{where}, is {LOCAL_CLIENT}, as in etcd; clients on other machines cannot use it")
-    return {flag for flag, value in keys.items() if not value.text}
+    return {flag for flag, value in file_entries.items() if not value.text}
 
 
 def _without_aliases(settings: RawValues) -> RawValues:
@@ -115,18 +115,22 @@ def _without_aliases(settings: RawValues) -> RawValues:
 
 def _apply_feature_gates(settings: RawValues) -> None:
     """Set the flags that correspond to the enabled or disabled feature gates."""
-    text, origin = settings.get("feature-gates", ("", ""))
-    for part in filter(None, (part.strip() for part in text.split(","))):
+    if "feature-gates" not in settings:
+        return
+
+    text, origin = settings["feature-gates"]
+    parts = [part.strip() for part in text.split(",") if part.strip()]
+    for part in parts:
         gate, _, value = part.partition("=")
         if gate not in GATES or lower_bool(value) not in ("true", "false"):
             raise SettingsError(f"{origin}: {part!r} is not Gate=true or Gate=false; the gates are {', '.join(GATES)}")
-        if GATES[gate]:
-            settings.setdefault(GATES[gate], RawValue(value, f"{gate} in {origin}"))
+        if flag := GATES[gate]:  # a gate without a flag has no effect
+            settings.setdefault(flag, RawValue(value, f"{gate} in {origin}"))
 
 
 def _check_supported(setting: Setting, text: str, origin: str) -> str:
     """Return a log note if the setting is ignored, else "". Raises SettingsError for an unsupported value."""
-    if setting.accepts is None:
+    if setting.accepts is None:  # the setting is fully supported
         return ""
     value = lower_bool(text) if setting.kind == "bool" else text
     if setting.ignored:

@@ -53,15 +53,17 @@ def tls_files(
 ) -> TlsFiles | None:
     """Return the TLS settings, or None if there is no certificate. Raises SettingsError.
 
-    `prefix` is "" or "peer-", and `listeners` are the flags that hold the corresponding URLs.
+    `prefix` begins the names of the flags: "" for the client ports, or "peer-". `listeners` are the flags that hold the
+    URLs of those ports. Messages for the log are appended to `notes`.
     """
     is_peer = prefix == "peer-"
     ports = [_Listener(flag, url) for flag in listeners for url in values.urls(flag)]
     has_secure = any(is_secure(port.url) for port in ports)
 
     years = _generated_years(values, prefix, has_secure=has_secure, notes=notes)
-    if not years:
-        cert, key = _pair(values, f"{prefix}cert-file", f"{prefix}key-file")
+    is_generated = years > 0
+    if not is_generated:
+        cert, key = _cert_and_key(values, f"{prefix}cert-file", f"{prefix}key-file")
     else:
         cert = data_dir / GENERATED[prefix] / "cert.pem"
         key = data_dir / GENERATED[prefix] / "key.pem"
@@ -70,10 +72,10 @@ def tls_files(
     ca_flag = f"{prefix}trusted-ca-file"
     ca = values.path(ca_flag)
     names, hosts, crl = _certificate_restrictions(values, prefix, ca_flag, has_ca=ca is not None)
-    minimum, maximum, ciphers = _versions(values)
+    minimum, maximum, ciphers = _versions_and_ciphers(values)
     dialing_cert = dialing_key = None
     if is_peer:
-        dialing_cert, dialing_key = _pair(values, "peer-client-cert-file", "peer-client-key-file")
+        dialing_cert, dialing_key = _cert_and_key(values, "peer-client-cert-file", "peer-client-key-file")
     if cert is None or key is None:
         return None
 
@@ -125,7 +127,7 @@ def _plain_url_note(port: _Listener, prefix: str) -> str:
     return f"--{flag}: {url} does not use TLS, so --{prefix}cert-file has no effect there"
 
 
-def _pair(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, Path | None]:
+def _cert_and_key(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, Path | None]:
     cert = values.path(cert_flag)
     key = values.path(key_flag)
     if cert and not key:
@@ -136,6 +138,7 @@ def _pair(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, P
 
 
 def _generated_years(values: Values, prefix: str, *, has_secure: bool, notes: list[str]) -> int:
+    """Validate --auto-tls. Return the years for which its certificate is valid, or 0 if none is generated."""
     flag = f"{prefix}auto-tls"
     years = values.integer("self-signed-cert-validity", 1, YEARS_MAX)
     if not values.boolean(flag):
@@ -156,7 +159,7 @@ def _certificate_restrictions(
     values: Values, prefix: str, ca_flag: str, *, has_ca: bool
 ) -> tuple[tuple[str, ...], tuple[str, ...], Path | None]:
     """Return the extra checks on a signed certificate: allowed common names, allowed host names, and the CRL."""
-    side = prefix or "client-"
+    side = prefix or "client-"  # unlike the other flags of the client ports, these have a prefix
     names_flag = f"{side}cert-allowed-cn"
     hosts_flag = f"{side}cert-allowed-hostname"
     crl_flag = f"{side}crl-file"
@@ -172,7 +175,7 @@ def _certificate_restrictions(
     return names, hosts, crl
 
 
-def _versions(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str, ...]]:
+def _versions_and_ciphers(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str, ...]]:
     """Return the minimum and maximum TLS versions, and the TLS 1.2 cipher suites."""
     oldest = values.text("tls-min-version") or "TLS1.2"
     newest = values.text("tls-max-version")

@@ -85,7 +85,7 @@ def truth(text: str, origin: str) -> bool:
 
 def seconds(text: str, origin: str) -> float:
     """Parse a duration such as 500ms, 1h30m or 30d; a bare number is seconds. Raises SettingsError."""
-    if re.fullmatch(r"\d+(\.\d+)?", text):
+    if re.fullmatch(r"\d+(\.\d+)?", text):  # such as 5 or 0.5
         if float(text) >= SECONDS_MAX:
             raise SettingsError(f"{origin}: {text} has no clear unit: write it as for example 5s, 10m or 1h30m")
         return float(text)
@@ -103,9 +103,11 @@ class Values:
         self._raw_values = raw_values
 
     def given(self, flag: str) -> bool:
+        """Whether any source has set the flag."""
         return flag in self._raw_values
 
     def text(self, flag: str) -> str:
+        """Return the flag's text, or its default. Raises SettingsError if it is not one of the flag's choices."""
         setting = self._settings[flag]
         text = self._raw_values[flag].text if flag in self._raw_values else setting.default
         if setting.kind.startswith("choice:"):
@@ -140,12 +142,14 @@ class Values:
         return truth(self.text(flag), self._origin(flag))
 
     def listed(self, flag: str) -> tuple[str, ...]:
+        """Return the non-empty items of a comma-separated value."""
         return tuple(part.strip() for part in self.text(flag).split(",") if part.strip())
 
     def seconds(self, flag: str) -> float:
         return seconds(self.text(flag), self._origin(flag))
 
     def urls(self, flag: str) -> tuple[str, ...]:
+        """Return the flag's URLs, validated and sorted. Only a flag without a default may be empty."""
         text = self.text(flag)
         urls = tuple(part.strip() for part in text.split(",")) if text else ()
         if not urls and self._settings[flag].default:

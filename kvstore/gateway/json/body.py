@@ -22,14 +22,14 @@ class Body:
         self._receive = receive
         self._bytes_max = bytes_max
         self._at_end = asyncio.Event()
-        self._is_gone = False
+        self._is_disconnected = False
 
     async def chunks(self) -> AsyncGenerator[bytes, None]:
         """Yield chunks until the body is complete or the client disconnects."""
         while not self._at_end.is_set():
             message = await self._receive()
             if message["type"] == "http.disconnect":
-                self._is_gone = True
+                self._is_disconnected = True
                 self._at_end.set()
                 return
             if not message.get("more_body"):
@@ -37,7 +37,10 @@ class Body:
             yield message.get("body", b"")
 
     async def whole(self, uploads: ResponseBudget) -> bytes:
-        """Return the whole body. Raises KvError or Disconnected."""
+        """Return the whole body. Raises KvError or Disconnected.
+
+        While more is awaited, the received parts count against `uploads`, which may drop them to make room.
+        """
         parts: list[bytes] = []
         size = 0
         buffered_bytes = 0
@@ -45,17 +48,18 @@ class Body:
         while (chunk := await next_chunk(chunks, uploads, buffered_bytes, parts.clear)) is not None:
             parts.append(chunk)
             size += len(chunk)
+            # A complete body no longer counts. PART_BYTES is Python's overhead for each part.
             buffered_bytes = 0 if self._at_end.is_set() else size + PART_BYTES * len(parts)
             if size > self._bytes_max:
                 raise too_large(size, self._bytes_max)
-        if self._is_gone:
+        if self._is_disconnected:
             raise Disconnected
         return b"".join(parts)
 
     async def disconnect(self) -> None:
         """Wait until the client disconnects. Wait for the body to be read first, so as not to consume any of it."""
         await self._at_end.wait()
-        while not self._is_gone:
+        while not self._is_disconnected:
             message = await self._receive()
             if message["type"] == "http.disconnect":
                 return

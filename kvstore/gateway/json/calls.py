@@ -25,47 +25,51 @@ class JsonCalls:
         self._message_bytes_max = message_bytes_max
         self._uploads = methods.counts.uploads
         self._converter = Converter(methods.counts.responses)
-        self._waits: set[asyncio.Timeout] = set()  # of the streams that are waiting for a message
+        # Each waiting stream has a timeout without a deadline, which serves only to interrupt its wait.
+        self._interrupts: set[asyncio.Timeout] = set()
         self._is_stopping = False
 
     def close_streams(self) -> None:
         """Fail all streams with STOPPED, as etcd does when it stops. A line that is being sent is finished first."""
         self._is_stopping = True
-        while self._waits:
-            self._waits.pop().reschedule(0)
+        while self._interrupts:
+            self._interrupts.pop().reschedule(0)  # a deadline in the past expires at once
 
     async def next_message(self, messages: AsyncIterator[bytes]) -> bytes | None:
         """Return the next message, or None at the end. Raises KvError, also when the member stops."""
         if not self._is_stopping:
             with suppress(TimeoutError):
-                async with asyncio.timeout(None) as wait:
-                    self._waits.add(wait)
+                async with asyncio.timeout(None) as interrupt:
+                    self._interrupts.add(interrupt)
                     try:
                         return await anext(messages, None)
                     finally:
-                        self._waits.discard(wait)
+                        self._interrupts.discard(interrupt)
         raise STOPPED.fresh()
 
     async def call_unary(self, route: Route, document: bytes, origin: Origin) -> bytes:
         """Call a unary RPC and return its response as JSON. Raises KvError."""
-        request = await self._encoded(route, document)
+        request = await self._encode_request(route, document)
         response = await self._methods.call(route.method, request, origin)
         return await self._converter.document(route.response, response)
 
     async def call_stream(
         self, route: Route, first: bytes | None, requests: AsyncIterator[bytes], origin: Origin
     ) -> AsyncGenerator[bytes, None]:
-        """Call a streaming RPC and yield each response as a line of JSON, without the newline. Raises KvError."""
-        async with aclosing(self._methods.stream(route.method, _joined(first, requests), origin)) as responses:
+        """Call a streaming RPC and yield each response as a line of JSON, without the newline. Raises KvError.
+
+        `first` is the request that the caller has already taken from `requests`, or None if there was none.
+        """
+        async with aclosing(self._methods.stream(route.method, _prepend(first, requests), origin)) as responses:
             while (encoded := await self.next_message(responses)) is not None:
-                yield await self._converter.document(route.response, encoded, "result")
+                yield await self._converter.document(route.response, encoded, envelope="result")
                 del encoded  # an idle stream must not keep its last response
 
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield the encoded requests of a stream. For an RPC with a single request, an empty body is an empty request.
 
-        Raises KvError if a request is invalid. On etcd's routes, only the first one does so, and a later one closes the
-        input, as in etcd.
+        Raises KvError if a request is invalid. On etcd's routes, as in etcd, an invalid request after the first one
+        only closes the input.
         """
         documents = Documents(self.document_bytes_max)
         is_first = True
@@ -75,14 +79,14 @@ class JsonCalls:
                 if chunk is None:
                     break
                 for document in documents.feed(chunk):
-                    yield await self._encoded(route, document)
+                    yield await self._encode_request(route, document)
                     is_first = False
                     if not route.client_streaming:
                         return
 
             rest = documents.rest()
             if rest or not route.client_streaming:
-                yield await self._encoded(route, rest)
+                yield await self._encode_request(route, rest)
         except KvError as error:
             only_closes_input = not is_first and route.method.startswith("/etcdserverpb.")
             if only_closes_input and error != UPLOAD_DROPPED:
@@ -91,7 +95,7 @@ class JsonCalls:
                 raise KvError(Code.UNKNOWN, error.message) from None  # the code that etcd sends
             raise
 
-    async def _encoded(self, route: Route, document: bytes) -> bytes:
+    async def _encode_request(self, route: Route, document: bytes) -> bytes:
         try:
             message = await message_of(route.request, document)
         except MappingError as error:
@@ -102,7 +106,7 @@ class JsonCalls:
         return encoded
 
 
-async def _joined(first: bytes | None, others: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def _prepend(first: bytes | None, others: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     if first is not None:
         yield first
         async for other in others:

@@ -8,8 +8,8 @@ from typing import Final, final
 
 from kvstore.rpc.wire.framing import too_large
 
-_MARKS: Final = re.compile(rb'["{}\[\]]')
-_STRING_MARKS: Final = re.compile(rb'["\\]')
+_MARKS: Final = re.compile(rb'["{}\[\]]')  # outside a string: a quote, a brace or a bracket
+_STRING_MARKS: Final = re.compile(rb'["\\]')  # inside a string: a quote or a backslash
 _SPACE: Final = b" \t\r\n"
 
 
@@ -20,7 +20,7 @@ class Documents:
         self._bytes_max = bytes_max
         self._buffer = bytearray()
         self._offset = 0  # the offset in _buffer up to which it has been scanned
-        self._depth = 0
+        self._depth = 0  # the number of open braces and brackets
         self._in_string = False
 
     def feed(self, piece: bytes) -> list[bytes]:
@@ -30,7 +30,7 @@ class Documents:
         """
         self._buffer += piece
         documents: list[bytes] = []
-        while (end := self._next_end()) is not None:
+        while (end := self._scan_to_end()) is not None:
             documents.append(bytes(self._buffer[:end]))
             del self._buffer[:end]
             self._offset = 0
@@ -50,7 +50,7 @@ class Documents:
         """Return the text after the last complete document, or b"" if it is only whitespace."""
         return bytes(self._buffer).strip(_SPACE)
 
-    def _next_end(self) -> int | None:
+    def _scan_to_end(self) -> int | None:
         """Scan on, and return the offset after the first document, or None if that is still incomplete."""
         buffer = self._buffer
         while True:

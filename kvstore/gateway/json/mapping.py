@@ -32,10 +32,10 @@ _warned: Final[set[str]] = set()  # the unknown fields that have been logged
 response_headers: Final[ContextVar[dict[bytes, bytes]]] = ContextVar("response_headers")
 IN_PLACE_BYTES: Final = 16 * 1024  # smaller documents are converted on the event loop, in up to about 1 ms
 # Converts URL-safe base64 to standard base64, and removes the line breaks that many tools insert.
-_STANDARD: Final = str.maketrans("-_", "+/", "\r\n")
+_TO_STANDARD_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
 # Advice for a client that sends a field to the wrong route. The field names are in lower case without underscores, so
 # that they match both snake_case and camelCase.
-_ELSEWHERE: Final = {
+_ADVICE_BY_FIELD: Final = {
     **dict.fromkeys(
         ("ttlms", "keepttl", "requestincrement", "requestexpire", "requesttimetolive", "requestsignal"),
         "TTLs, increments and signals belong under /v3/keys/, or in the keys_txn of a request under /v3/tasks/",
@@ -71,7 +71,7 @@ def parse(kind: type[M], document: bytes) -> M:
             return message
         if not isinstance(value, dict):
             raise MappingError("json: the request must be a JSON object")
-        ParseDict(_known(kind.DESCRIPTOR, value), message)
+        ParseDict(_known_fields(kind.DESCRIPTOR, value), message)
     except MappingError:
         raise
     except (ParseError, ValueError) as error:
@@ -82,48 +82,49 @@ def parse(kind: type[M], document: bytes) -> M:
     return message
 
 
-def _no_number(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
+    """Refuse NaN and Infinity, which Python's parser would accept."""
     raise MappingError(f"json: {name} is not valid JSON")
 
 
-def _number(text: str) -> float:
+def _parse_number(text: str) -> float:
     """Parse a JSON number. A whole number written as 2.0 or 2e0 becomes an int."""
     number = float(text)
     return int(number) if number.is_integer() else number
 
 
-_DECODER: Final = json.JSONDecoder(parse_float=_number, parse_constant=_no_number)
+_DECODER: Final = json.JSONDecoder(parse_float=_parse_number, parse_constant=_reject_constant)
 
 
-def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
+def _known_fields(descriptor: Any, value: dict[str, Any]) -> dict[str, Any]:
     """Return the known fields in a form that the protobuf library reads correctly.
 
     The library misreads invalid base64, base64 with line breaks, unknown enum values, and strings in place of objects.
-
-    kind: the message's descriptor.
+    Unknown fields are reported, unless their value is empty.
     """
     known: dict[str, Any] = {}
-    fields = _fields(kind)
+    fields = _fields_by_name(descriptor)
     for name, content in value.items():
         field = fields.get(name)
         if field is None:
             if content:
-                _report_unknown(kind.name, name)
+                _report_unknown(descriptor.name, name)
         elif field.is_repeated and isinstance(content, list):
-            known[name] = [_content(field, item) for item in content]
+            known[name] = [_normalized_value(field, item) for item in content]
         elif content is not None:
-            known[name] = _content(field, content)
+            known[name] = _normalized_value(field, content)
     return known
 
 
 def _report_unknown(message_name: str, field_name: str) -> None:
     """Warn the client and the log of a field that is ignored. Raises MappingError if it belongs to another route."""
-    if advice := _ELSEWHERE.get(field_name.replace("_", "").lower()):
+    if advice := _ADVICE_BY_FIELD.get(field_name.replace("_", "").lower()):
         raise MappingError(f"json: {message_name} cannot have {field_name[:40]}; {advice}")
 
     field = f"{message_name}.{field_name[:40]!a}"
-    headers = response_headers.get({})
+    headers = response_headers.get({})  # a WebSocket has no response headers
     if not headers:
+        # 299 is HTTP's code for a miscellaneous warning. json.dumps quotes and escapes the text.
         headers[b"warning"] = b"299 - " + json.dumps(f"ignored the unknown field {field}").encode()
     if field not in _warned and len(_warned) < WARNINGS_MAX:
         _warned.add(field)
@@ -131,26 +132,26 @@ def _report_unknown(message_name: str, field_name: str) -> None:
 
 
 @cache
-def _fields(kind: Any) -> dict[str, Any]:
+def _fields_by_name(descriptor: Any) -> dict[str, Any]:
     """Map .proto and JSON field names to fields. protobuf's own lookup fails on a name with a lone surrogate."""
-    return {name: field for field in kind.fields for name in (field.name, field.json_name)}
+    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
 
 
 @cache
-def _values(enum: Any) -> frozenset[str]:
+def _enum_names(enum: Any) -> frozenset[str]:
     return frozenset(value.name for value in enum.values)
 
 
-def _content(field: Any, content: Any) -> Any:
+def _normalized_value(field: Any, content: Any) -> Any:
     """Check and normalize the JSON value of a field, which is given by its descriptor."""
     if field.type == FieldDescriptor.TYPE_BYTES:
         if not isinstance(content, str):
             raise MappingError(f"json: {field.name} must be a base64 string")
-        return _plain_base64(content)
+        return _standard_base64(content)
     if field.message_type is not None:
         if not isinstance(content, dict):
             raise MappingError(f"json: {field.name} must be an object")
-        return _known(field.message_type, content)
+        return _known_fields(field.message_type, content)
     if field.enum_type is not None and not _is_enum_value(field.enum_type, content):
         raise MappingError(f"json: unknown value {str(content)[:40]!r} for enum {field.enum_type.full_name}")
     return content
@@ -158,15 +159,15 @@ def _content(field: Any, content: Any) -> Any:
 
 def _is_enum_value(enum: Any, content: Any) -> bool:
     if isinstance(content, str):
-        return content in _values(enum)
+        return content in _enum_names(enum)
     return type(content) is int  # `isinstance` would accept true and false
 
 
-def _plain_base64(text: str) -> str:
-    text = text.translate(_STANDARD).rstrip("=")
-    text += "=" * (-len(text) % 4)
+def _standard_base64(text: str) -> str:
+    text = text.translate(_TO_STANDARD_BASE64).rstrip("=")
+    text += "=" * (-len(text) % 4)  # pads to a multiple of four
     try:
-        base64.b64decode(text, validate=True)
+        base64.b64decode(text, validate=True)  # only validates; the protobuf library decodes it later
     except (binascii.Error, ValueError):
         raise MappingError("json: illegal base64 data") from None
     return text

@@ -1,4 +1,8 @@
-"""Keeps the JSON gateway within the memory budgets for responses and incomplete requests (common/memory_budget.py)."""
+"""Keeps the JSON gateway within the memory budgets for responses and incomplete requests (common/memory_budget.py).
+
+To let a budget interrupt a wait, the wait runs in `asyncio.timeout(None)`, which has no deadline. When the budget needs
+the memory back, its callback calls `reschedule(0)`, and the wait raises TimeoutError.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -33,30 +37,30 @@ class Converter:
 
     def __init__(self, budget: ResponseBudget) -> None:
         self._budget = budget
-        self._turn = asyncio.Lock()
+        self._conversion_lock = asyncio.Lock()
 
     async def document(self, kind: type[Message], encoded: bytes, envelope: str = "") -> bytes:
         """Return the JSON of an encoded message, inside {envelope: ...} if one is named. Raises KvError."""
         if len(encoded) < IN_PLACE_BYTES:
             return json_of(kind.FromString(encoded), envelope)
 
-        memory = Reservation(self._budget)
+        reservation = Reservation(self._budget)
         try:
             if not envelope:  # unary response; a stream has already reserved memory for its message
-                memory.add(len(encoded))
-            async with self._turn:
-                message, items = await in_thread(partial(_parsed, kind, encoded))
+                reservation.add(len(encoded))
+            async with self._conversion_lock:
+                message, items = await in_thread(partial(_parse_and_count, kind, encoded))
                 size = _COPIES * len(encoded) + _ITEM_BYTES * items
                 if size > self._budget.limit // _UNRESERVED_FRACTION:
-                    memory.add(size)
+                    reservation.add(size)
                 return await in_thread(partial(json_of, message, envelope))
-        except KvError:
+        except KvError:  # the reservation does not fit into the budget
             raise RESPONSE_DROPPED.fresh() from None
         finally:
-            memory.release()
+            reservation.release()
 
 
-def _parsed(kind: type[Message], encoded: bytes) -> tuple[Message, int]:
+def _parse_and_count(kind: type[Message], encoded: bytes) -> tuple[Message, int]:
     message = kind.FromString(encoded)
     return message, _count_items(message)
 
@@ -67,7 +71,7 @@ def _count_items(message: Message) -> int:
     for field, value in message.ListFields():
         if isinstance(value, Message):
             count += _count_items(value)
-        elif not isinstance(value, bytes | str | int | float):
+        elif not isinstance(value, bytes | str | int | float):  # a repeated field
             count += len(value)
             if field.name == "responses":
                 count += sum(map(_count_items, value))
@@ -82,7 +86,7 @@ async def send_counted(
     With `write_chunk`, a line of a stream becomes one HTTP chunk.
     """
     body = message.get("body", b"")
-    size = len(body or message.get("text", ""))
+    size = len(body or message.get("text", ""))  # HTTP has a body, and a WebSocket has text
     if size <= SMALL_BYTES:
         await send(message)
         return

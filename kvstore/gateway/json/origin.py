@@ -14,7 +14,10 @@ TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC 
 
 
 def origin_of(scope: Scope, token: str = "") -> Origin:
-    """Return the caller's address, metadata and timeout in the form of a gRPC call. Raises KvError."""
+    """Return the caller's address, metadata and timeout in the form of a gRPC call. Raises KvError.
+
+    `token` comes from a WebSocket's subprotocol. If it is empty, the Authorization header is used.
+    """
     headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
     metadata = _metadata(headers, token)
     timeout = headers.get("grpc-timeout")
@@ -41,7 +44,7 @@ def _metadata(headers: dict[str, str], token: str) -> dict[str, str | bytes]:
     token = token or headers.get("authorization", "").removeprefix("Bearer ")
     if token:
         metadata["authorization"] = metadata["token"] = token
-    metadata[GATEWAY_ACCEPT] = headers.get("accept", "")
+    metadata[GATEWAY_ACCEPT] = headers.get("accept", "")  # marks the call as one from the JSON gateway
     for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY, FORWARDED_FOR):
         if name in headers:
             metadata[name] = headers[name]

@@ -71,7 +71,7 @@ class Gateway:
             await self._post(route, scope, receive, send)
 
     async def _post(self, route: Route, scope: Scope, receive: Receive, send: Send) -> None:
-        response_headers.set({})
+        response_headers.set({})  # parsing the request may add a warning about an unknown field
         body = Body(receive, self._calls.document_bytes_max)
         try:
             origin = origin_of(scope)
@@ -88,7 +88,9 @@ class Gateway:
         await respond(send, 200, document, FROM_GRPC, *response_headers.get().items())
 
     async def _stream(self, route: Route, body: Body, origin: Origin, send: Send) -> None:
+        """Send each response as a line. An error becomes the last line, and also the HTTP status if it comes first."""
         requests = self._calls.requests(route, body.chunks())
+        # An invalid first request raises here, and gets the error response of a unary call.
         first = await self._calls.next_message(requests)
         has_begun = False
         try:
@@ -99,7 +101,7 @@ class Gateway:
                         headers = [JSON, FROM_GRPC, *response_headers.get().items()]
                         await send({"type": "http.response.start", "status": 200, "headers": headers})
                     line = document + b"\n"
-                    del document
+                    del document  # `line` is a copy, and the send may take long
                     await send({"type": "http.response.body", "body": line, "more_body": True})
                     del line  # an idle stream must not keep its last response, which no budget counts
         except KvError as error:

@@ -11,7 +11,7 @@ from kvstore.server.server import KvServer
 
 def raft_metrics(server: KvServer) -> Iterable[Metric]:
     raft = server.status()
-    leads = server.leader_id == server.member_id
+    is_leader = server.leader_id == server.member_id
     yield gauge(
         "etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not.", server.has_leader
     )
@@ -22,7 +22,7 @@ def raft_metrics(server: KvServer) -> Iterable[Metric]:
         ("condition",),
         {(unfit.value,): unfit is condition for unfit in Condition if unfit is not Condition.FIT},
     )
-    yield gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.", leads)
+    yield gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.", is_leader)
     yield gauge(
         "etcd_server_is_learner",
         "Whether or not this member is a learner. 1 if is, 0 otherwise.",
@@ -75,7 +75,7 @@ def clock_metrics(server: KvServer) -> Iterable[Metric]:
 
 
 def peer_metrics(server: KvServer) -> Iterable[Metric]:
-    own = f"{server.member_id:x}"
+    own_id = f"{server.member_id:x}"
     transport = server.transport
     traffic = server.peers.traffic
     labels = ("Local", "Remote")
@@ -83,10 +83,10 @@ def peer_metrics(server: KvServer) -> Iterable[Metric]:
         "etcd_network_active_peers",
         "The current number of active peer connections.",
         labels,
-        {(own, f"{peer:x}"): 1 for peer in transport.connected()},
+        {(own_id, f"{peer:x}"): 1 for peer in transport.connected()},
     )
-    removed = {(own, f"{peer:x}"): 0 for peer in server.cluster.removed()}
-    current = {(own, f"{member.id:x}"): 1 for member in server.peers.table()}
+    removed = {(own_id, f"{peer:x}"): 0 for peer in server.cluster.removed()}
+    current = {(own_id, f"{member.id:x}"): 1 for member in server.peers.table()}
     yield gauges(
         "etcd_network_known_peers",
         "The current number of known peers.",
@@ -97,7 +97,7 @@ def peer_metrics(server: KvServer) -> Iterable[Metric]:
         "etcd_network_disconnected_peers_total",
         "The total number of disconnected peers.",
         labels,
-        {(own, f"{peer:x}"): count for peer, count in traffic.disconnects.items()},
+        {(own_id, f"{peer:x}"): count for peer, count in traffic.disconnects.items()},
     )
     for name, text, label, values in (
         ("sent_bytes", "bytes sent to peers", "To", traffic.sent_bytes),
@@ -139,7 +139,8 @@ def snapshot_metrics(server: KvServer) -> Iterable[Metric]:
             labels,
             {peer: transfers.seconds for peer, transfers in peers.items()},
         )
-        arrived = {peer: sum(transfers.seconds.counts) for peer, transfers in peers.items()}
-        yield short_counters(f"{name}_success", f"Total number of successful snapshot {direction}s", labels, arrived)
+        # Only successful transfers are timed.
+        successes = {peer: sum(transfers.seconds.counts) for peer, transfers in peers.items()}
+        yield short_counters(f"{name}_success", f"Total number of successful snapshot {direction}s", labels, successes)
         failures = {peer: transfers.failures for peer, transfers in peers.items()}
         yield short_counters(f"{name}_failures", f"Total number of snapshot {direction} failures", labels, failures)

@@ -47,15 +47,16 @@ class Metrics(Collector):
         self._counts = counts or Counts()
         self._audit = STREAM.get()
         self._scrapes = 0
-        self._keys = 0
+        # `exposition` leaves these two for `collect`, which the registry calls without arguments.
+        self._key_count = 0
         self._subscriptions: Sequence[Subscription] = ()
         self._registry = CollectorRegistry()
         self._registry.register(self)
-        ProcessCollector(registry=self._registry)
+        ProcessCollector(registry=self._registry)  # registers itself, and adds the process_* metrics
 
     async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
         """Return the body of /metrics. The caller counts the keys and measures the lags, because that is slow."""
-        self._keys = keys
+        self._key_count = keys
         self._subscriptions = subscriptions
         return await render(self._registry.collect(), self._server.store.budget())
 
@@ -67,7 +68,7 @@ class Metrics(Collector):
         yield from raft_metrics(server)
         yield from size_metrics(server)
         yield from history_metrics(server)
-        yield from state_metrics(server, self._keys)
+        yield from state_metrics(server, self._key_count)
         yield from change_metrics(server)
         yield from lease_metrics(server)
         yield from queue_metrics_in_parts(server.tasks.ledger, server.log_time(), self._subscriptions)

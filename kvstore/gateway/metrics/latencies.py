@@ -44,13 +44,14 @@ def request_latency_metrics() -> Iterable[Metric]:
         {("v3", "Batch", "true"): applies},
     )
 
+    # `bounds` are upper bounds, so each is also the lower bound of the next bucket.
     counts_by_lower_bound = zip(applies.bounds, applies.counts[1:], strict=True)
     slow = sum(count for bound, count in counts_by_lower_bound if bound >= SLOW_SECONDS)
     yield counter("etcd_server_slow_apply_total", "The total number of batches that took over 102 ms to apply.", slow)
 
     requests = {}
     for (name, succeeded), seconds in measure.REQUESTS.items():
-        request_type = REQUEST_NAMES.get(name, name.title().replace("_", ""))
+        request_type = REQUEST_NAMES.get(name, name.title().replace("_", ""))  # LEASE_GRANT becomes LeaseGrant
         requests[request_type, _label(succeeded)] = seconds
     yield histograms(
         "etcd_server_request_duration_seconds",

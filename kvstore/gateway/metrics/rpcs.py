@@ -11,18 +11,18 @@ from kvstore.errors import Code
 from kvstore.gateway.metrics.families import counter, counters, gauge, histograms, short_counter
 from kvstore.rpc.server.counts import Counts, MethodCounts
 
-METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
+METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 CODE_NAMES: Final = {code: code.go_name for code in Code} | {Code.OK: "OK", Code.CANCELLED: "Canceled"}
 
 
 def rpc_metrics(counts: Counts) -> Iterable[Metric]:
     served = counts.served()
-    yield from _methods(counts, served)
-    yield from _clients(counts, served)
-    yield from _responses(counts.responses)
+    yield from _method_metrics(counts, served)
+    yield from _client_metrics(counts, served)
+    yield from _response_memory_metrics(counts.responses)
 
 
-def _responses(budget: ResponseBudget) -> Iterable[Metric]:
+def _response_memory_metrics(budget: ResponseBudget) -> Iterable[Metric]:
     name = "kvstore_response_memory"
     yield gauge(f"{name}_bytes", "Bytes held by responses that are being built or are unread.", budget.used)
     yield gauge(f"{name}_limit_bytes", "Memory budget for responses (--max-response-memory-bytes).", budget.limit)
@@ -30,15 +30,18 @@ def _responses(budget: ResponseBudget) -> Iterable[Metric]:
     yield counter(f"{name}_dropped_total", "Calls that were aborted to free their unread responses.", budget.dropped)
 
 
-def _methods(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
-    methods = {_method(total.kind, total.path): total for total in served}
-    for name, text, count in (
+def _method_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
+    methods = {_method_labels(total.kind, total.path): total for total in served}
+    for name, text, count_of in (
         ("started", "Total number of RPCs started on the server.", attrgetter("started")),
         ("msg_received", "Total number of RPC stream messages received on the server.", attrgetter("received")),
         ("msg_sent", "Total number of gRPC stream messages sent by the server.", attrgetter("sent")),
     ):
         yield counters(
-            f"grpc_server_{name}_total", text, METHOD, {method: count(total) for method, total in methods.items()}
+            f"grpc_server_{name}_total",
+            text,
+            METHOD_LABELS,
+            {method: count_of(total) for method, total in methods.items()},
         )
 
     # Include codes that never occurred, because rate() misses the first increase of a counter that appears late.
@@ -49,19 +52,19 @@ def _methods(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     yield counters(
         "grpc_server_handled_total",
         "Total number of RPCs completed on the server, regardless of success or failure.",
-        (*METHOD, "grpc_code"),
+        (*METHOD_LABELS, "grpc_code"),
         handled,
     )
     if counts.seconds:
         yield histograms(
             "grpc_server_handling_seconds",
             "Latency in seconds of unary RPCs handled by the server.",
-            METHOD,
-            {_method("unary", path): measured for path, measured in counts.seconds.items()},
+            METHOD_LABELS,
+            {_method_labels("unary", path): measured for path, measured in counts.seconds.items()},
         )
 
 
-def _clients(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
+def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     versions = counts.versions()
     # Requests that came through the JSON gateway have no version.
     unary_calls = sum(total.started for total in served if total.kind == "unary")
@@ -94,7 +97,8 @@ def _clients(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     )
 
 
-def _method(kind: str, path: str) -> tuple[str, str, str]:
+def _method_labels(kind: str, path: str) -> tuple[str, str, str]:
+    """Return the values for METHOD_LABELS, such as ("unary", "etcdserverpb.KV", "Put")."""
     service, _, method = path.lstrip("/").partition("/")
     return kind, service, method
 

@@ -10,7 +10,7 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.timer_rows import SECOND
 
-PART_QUEUES: Final = 128
+PART_QUEUES: Final = 128  # the number of queues or subscriptions in one part
 
 
 def queue_metrics_in_parts(ledger: Ledger, now: int, subscriptions: Sequence[Subscription]) -> Iterable[Metric]:
@@ -18,7 +18,8 @@ def queue_metrics_in_parts(ledger: Ledger, now: int, subscriptions: Sequence[Sub
     names = sorted(ledger.queues)
     # There is always at least one part, so that the metrics are declared even without samples.
     for start in range(0, max(len(names), 1), PART_QUEUES):
-        yield from list(task_metrics(ledger, now, names[start : start + PART_QUEUES]))  # a pause may change the ledger
+        # Build the whole part before yielding, because the ledger may change while the caller pauses.
+        yield from list(task_metrics(ledger, now, names[start : start + PART_QUEUES]))
     for start in range(0, max(len(subscriptions), 1), PART_QUEUES):
         yield from subscription_metrics(subscriptions[start : start + PART_QUEUES])
 
@@ -28,10 +29,11 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
     queues = ledger.queues
     if names is not None:
         queues = {name: queues[name] for name in names if name in queues}
-    sources = [ledger.sources[name] for name in queues if name in ledger.sources]
+    sources = [ledger.sources[name] for name in queues if name in ledger.sources]  # the queues' subscriptions
 
     tasks: dict[tuple[str, str], float] = {}
     for name, queue in queues.items():
+        # `behind` counts the tasks that wait for an earlier task with the same ordering key.
         tasks[name, "waiting"] = queue.row.waiting + queue.row.behind
         tasks[name, "delayed"] = queue.row.delayed
         tasks[name, "running"] = queue.running
@@ -45,7 +47,7 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
 
     waits = {}
     for name, queue in queues.items():
-        since = ledger.next_since(queue)
+        since = ledger.next_since(queue)  # 0 if no task is waiting
         waits[(name,)] = max(0, now - since) / SECOND if since else 0.0
     yield gauges("kvstore_task_wait_seconds", "Seconds that the queue's next task has been waiting.", ("queue",), waits)
 

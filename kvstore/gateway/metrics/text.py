@@ -10,25 +10,26 @@ from prometheus_client.utils import floatToGoString
 
 from kvstore.mvcc.slices import Budget
 
-_STEP_SAMPLES: Final = 256
+_STEP_SAMPLES: Final = 256  # the number of samples between two chances to yield to the event loop
 
 
 async def render(families: Iterable[Metric], budget: Budget) -> bytes:
     """Return the text of the metrics. A family may come in several parts, which are joined."""
-    texts: dict[str, list[bytes]] = {}
+    parts_by_head: dict[str, list[bytes]] = {}
     for family in families:
         head = _head(family)
-        parts = texts.setdefault(head, [head.encode()])
+        parts = parts_by_head.setdefault(head, [head.encode()])
         for start in range(0, len(family.samples), _STEP_SAMPLES):
             samples = family.samples[start : start + _STEP_SAMPLES]
             parts.append("".join(map(_line, samples)).encode())
             await budget.pause_if_spent()
-    return b"".join([part for parts in texts.values() for part in parts])
+    return b"".join([part for parts in parts_by_head.values() for part in parts])
 
 
 def _head(family: Metric) -> str:
     name = f"{family.name}_total" if family.type == "counter" else family.name
-    kind = "counter" if family.type == "unknown" else family.type  # see `short_counter` in families.py
+    # A counter whose name lacks _total is built without a type (`short_counter` in families.py).
+    kind = "counter" if family.type == "unknown" else family.type
     return f"# HELP {name} {_escaped(family.documentation)}\n# TYPE {name} {kind}\n"
 
 

@@ -27,6 +27,7 @@ DROPPED: Final = "Cancelled upon garbage collection!"
 
 
 def usage_error(text: str) -> Exception:
+    """Return grpc's UsageError. Here and below, grpc is imported late, because it is slow to load."""
     from kvstore.rpc.client.grpc_types import UsageError
 
     return UsageError(text)
@@ -36,9 +37,9 @@ class Call(Generic[S]):
     """The base class of all calls."""
 
     # The slots of all subclasses are declared here, because a class cannot have two bases that both add slots.
-    __slots__ = ("__weakref__", "_is_fed", "_is_iterated", "_stream")
+    __slots__ = ("__weakref__", "_has_request_iterator", "_is_iterated", "_stream")
 
-    _is_fed: bool  # the requests come from an iterator
+    _has_request_iterator: bool
     # True if responses are read by `async for`, False if by `read`, None before the first read
     _is_iterated: bool | None
 
@@ -80,21 +81,21 @@ class Call(Generic[S]):
     async def trailing_metadata(self) -> "grpc.aio.Metadata":
         from kvstore.rpc.client.grpc_types import metadata_of
 
-        stream = await self._ended()
+        stream = await self._wait_for_status()
         return metadata_of(stream.trailers)
 
     async def code(self) -> "grpc.StatusCode":
         from kvstore.rpc.client.grpc_types import STATUS
 
-        stream = await self._ended()
+        stream = await self._wait_for_status()
         assert stream.code is not None
         return STATUS[stream.code]
 
     async def details(self) -> str:
-        return (await self._ended()).details
+        return (await self._wait_for_status()).details
 
     async def debug_error_string(self) -> str:
-        stream = await self._ended()
+        stream = await self._wait_for_status()
         return "" if stream.code is OK else stream.debug_string()
 
     async def wait_for_connection(self) -> None:
@@ -104,7 +105,7 @@ class Call(Generic[S]):
         if stream.code is not None and stream.code is not OK:
             raise stream.error()
 
-    async def _ended(self) -> S:
+    async def _wait_for_status(self) -> S:
         stream = self._stream
         while stream.code is None:
             await stream.waiter()
@@ -124,12 +125,12 @@ class _Writing(Call[S]):
 
     def __init__(self, stream: S, requests: Requests | None) -> None:
         super().__init__(stream)
-        self._is_fed = requests is not None
+        self._has_request_iterator = requests is not None
         if requests is not None and stream.code is None:
             stream.poller = stream.method.loop.create_task(_send_all(stream, requests))
 
     async def write(self, request: Any) -> None:
-        self._refuse_mixed()
+        self._check_no_iterator()
         stream = self._stream
         if stream.code is not None:
             raise asyncio.InvalidStateError(FINISHED)
@@ -161,11 +162,11 @@ class _Writing(Call[S]):
             session.flush()
 
     async def done_writing(self) -> None:
-        self._refuse_mixed()
+        self._check_no_iterator()
         self._stream.half_close()
 
-    def _refuse_mixed(self) -> None:
-        if self._is_fed:
+    def _check_no_iterator(self) -> None:
+        if self._has_request_iterator:
             raise usage_error(MIXED)
 
 
@@ -179,7 +180,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
             for request in requests:
                 await stream.write(request)
     except (Exception, asyncio.CancelledError) as error:
-        stream.poller = None
+        stream.poller = None  # so that finishing the stream does not cancel this task
         if not stream.is_over:
             if isinstance(error, Exception):  # Do not log a cancellation, which is normal when a program exits.
                 log.debug("request iterator failed", method=stream.method.path, exc_info=True)
@@ -217,7 +218,7 @@ class _Reading(Call[ResponseStream]):
         self._is_iterated = None
 
     def __del__(self) -> None:
-        stream = getattr(self, "_stream", None)
+        stream = getattr(self, "_stream", None)  # missing if `__init__` has not run
         if stream is None or stream.code is not None:
             return
         loop = stream.method.loop
@@ -265,19 +266,21 @@ class _Reading(Call[ResponseStream]):
         try:
             return deserialize(message)
         except Exception:
-            self._refuse(stream)
+            self._fail_deserialization(stream)
 
-    def _refuse(self, stream: ResponseStream) -> NoReturn:
+    def _fail_deserialization(self, stream: ResponseStream) -> NoReturn:
         log.exception("response deserializer failed", method=stream.method.path)
         text = "Exception deserializing response!"
         if stream.code is None:
             stream.abandon(Code.INTERNAL, text)
         else:
+            # Taking the last message has already finished the call, so its status is overwritten.
             stream.code = Code.INTERNAL
             stream.details = text
         raise stream.error()
 
     def _keep_to_one_style(self, is_iterated: bool) -> None:
+        """Remember whether the caller iterates or calls `read`, and raise UsageError if it switches."""
         if self._is_iterated is None:
             self._is_iterated = is_iterated
         elif self._is_iterated is not is_iterated:

@@ -35,8 +35,8 @@ Serializer: TypeAlias = Callable[[Any], bytes] | None
 Deserializer: TypeAlias = Callable[[bytes], Any] | None
 
 CLOSED: Final = "Channel is closed."
-_KEY: Final = IDEMPOTENCY_KEY.encode()
-_SHUTDOWN: Final = State.SHUTDOWN
+_IDEMPOTENCY_HEADER: Final = IDEMPOTENCY_KEY.encode()
+_SHUTDOWN: Final = State.SHUTDOWN  # a constant, because looking up a member of an enum is slow
 _COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by grpc.Compression's numbers
 
 
@@ -53,7 +53,7 @@ class _MultiCallable:
         self._stream_type = stream_type
         self._call_type = call_type
 
-    def _stream(
+    def _new_stream(
         self,
         timeout: float | None,
         metadata: Metadata,
@@ -67,16 +67,16 @@ class _MultiCallable:
         if credentials is not None:
             raise ValueError("per-call credentials are not supported; send them as metadata")
 
-        extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
+        extra_headers: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         encoding = IDENTITY
         if compression is not None:
             encoding = _COMPRESSION[int(compression)]
             if encoding != IDENTITY:
-                extra.insert(0, (b"grpc-encoding", encoding.encode()))
+                extra_headers.insert(0, (b"grpc-encoding", encoding.encode()))
 
         # The compiled Stream class refuses other number types, such as NumPy's. Adding 0 raises TypeError for a string.
         seconds = None if timeout is None else float(timeout + 0)
-        return self._stream_type(self._method, seconds, extra, bool(wait_for_ready), encoding)
+        return self._stream_type(self._method, seconds, extra_headers, bool(wait_for_ready), encoding)
 
 
 class UnaryRequest(_MultiCallable):
@@ -94,9 +94,9 @@ class UnaryRequest(_MultiCallable):
         wait_for_ready: bool | None = None,
         compression: "grpc.Compression | None" = None,
     ) -> Any:
-        stream = self._stream(timeout, metadata, credentials, wait_for_ready, compression)
+        stream = self._new_stream(timeout, metadata, credentials, wait_for_ready, compression)
         stream.body = stream.framed(request)
-        if stream.body is not None:
+        if stream.body is not None:  # otherwise the serializer has raised, and the call has already failed
             stream.start()
         return self._call_type(stream)
 
@@ -111,11 +111,12 @@ class UnaryUnary(UnaryRequest):
         wake_seconds: when to wake the stream's waiters even if the call is still running. Must not exceed `timeout`.
         key: a valid idempotency key, or "".
         """
-        extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
+        extra_headers: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         if key:
-            extra.append((_KEY, key.encode()))
+            extra_headers.append((_IDEMPOTENCY_HEADER, key.encode()))
         timeout = float(timeout)  # the compiled Stream class refuses other number types
-        stream = UnaryResponse(self._method, timeout, extra, False, IDENTITY)
+        wait_for_ready = False
+        stream = UnaryResponse(self._method, timeout, extra_headers, wait_for_ready, IDENTITY)
         stream.start_waking(request, timeout, float(wake_seconds))
         return stream
 
@@ -140,7 +141,7 @@ class StreamRequest(_MultiCallable):
         wait_for_ready: bool | None = None,
         compression: "grpc.Compression | None" = None,
     ) -> Any:
-        stream = self._stream(timeout, metadata, credentials, wait_for_ready, compression)
+        stream = self._new_stream(timeout, metadata, credentials, wait_for_ready, compression)
         stream.start()
         return self._call_type(stream, request_iterator)
 
@@ -170,8 +171,8 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> UnaryUnary:
-        described = self._connector.method(method, request_serializer, response_deserializer)
-        return UnaryUnary(self._connector, described, UnaryResponse, UnaryUnaryCall)
+        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        return UnaryUnary(self._connector, method_info, UnaryResponse, UnaryUnaryCall)
 
     def unary_stream(
         self,
@@ -180,8 +181,8 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> UnaryRequest:
-        described = self._connector.method(method, request_serializer, response_deserializer)
-        return UnaryRequest(self._connector, described, ResponseStream, UnaryStreamCall)
+        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        return UnaryRequest(self._connector, method_info, ResponseStream, UnaryStreamCall)
 
     def stream_unary(
         self,
@@ -190,8 +191,8 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> StreamRequest:
-        described = self._connector.method(method, request_serializer, response_deserializer)
-        return StreamRequest(self._connector, described, UnaryResponse, StreamUnaryCall)
+        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        return StreamRequest(self._connector, method_info, UnaryResponse, StreamUnaryCall)
 
     def stream_stream(
         self,
@@ -200,8 +201,8 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> StreamRequest:
-        described = self._connector.method(method, request_serializer, response_deserializer)
-        return StreamRequest(self._connector, described, ResponseStream, StreamStreamCall)
+        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        return StreamRequest(self._connector, method_info, ResponseStream, StreamStreamCall)
 
     def open_direct(self, method: str) -> DirectConnection | None:
         """Return a blocking connection for a unary method, or None if the channel is not ready. Not in grpc.aio."""

@@ -51,6 +51,7 @@ TIMEOUT_FACTOR_MAX: Final = 4
 TLS_END_SECONDS: Final = 1.0
 GRACE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
 GROW_RETRY_SECONDS: Final = 1.0  # the pause after an extra connection has failed
+_FAILURES_MAX: Final = 100  # the count stops here, so that the exponential backoff cannot overflow
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 _USE_TLS_HINT: Final = "; if the port serves TLS, use https:// or kvstores://"
 _USE_PLAIN_HINT: Final = "; if the port serves no TLS, use http:// or kvstore://"
@@ -85,19 +86,19 @@ class Connector:
         self._address = host_port(target)
         self._authority = "localhost" if is_unix(self._address) else self._address  # as gRPC's clients do
         self._tls = tls_for(target, options.tls)
-        self._live: LiveTls | None = None  # loaded at the first connection attempt
+        self._live_tls: LiveTls | None = None  # loaded at the first connection attempt
         self._reload_timer: asyncio.TimerHandle | None = None
         self._session: ClientSession | None = None  # the session that accepts new calls
         self._sessions: set[ClientSession] = set()  # all sessions, including draining ones
         self._watchers: list[asyncio.Future[None]] = []  # futures that wait for a change of state
-        self._dialing: asyncio.Task[None] | None = None
-        self._retry: asyncio.TimerHandle | None = None
+        self._dialing: asyncio.Task[None] | None = None  # opens the main connection
+        self._retry: asyncio.TimerHandle | None = None  # starts the next attempt after the backoff
         self._failures = 0  # consecutive failed attempts
-        self._skipped = 0  # how many of the name's addresses to try last, because they may accept and not respond
-        self._replacing: asyncio.Task[None] | None = None
+        self._skipped_addresses = 0  # how many of the host's addresses to try last, since they may not respond
+        self._replacing: asyncio.Task[None] | None = None  # tries to replace an unresponsive connection
         self._growing: asyncio.Task[None] | None = None  # opens an extra connection
         self._grow_at = 0.0  # no extra connection is opened before this time
-        self._reason = ""  # why the last attempt failed
+        self._failure_reason = ""  # why the last attempt failed
 
     # For calls
 
@@ -135,16 +136,17 @@ class Connector:
         ]
 
     def _start(self, stream: Stream) -> None:
+        """Start a call on a connection. Without one, queue the call and connect, or fail it if it may not wait."""
         session = self._session
         if session is not None:
-            if len(session.streams) >= session.streams_max and self._overflow(stream):
+            if len(session.streams) >= session.streams_max and self._try_overflow(stream):
                 return
             if session.open(stream):
                 return
-            session.drain()
+            session.drain()  # the session is closing, or has run out of stream IDs
 
         if self.state is State.TRANSIENT_FAILURE and stream.is_refused_while_failing:
-            stream.end(Code.UNAVAILABLE, self._reason)
+            stream.end(Code.UNAVAILABLE, self._failure_reason)
             return
         if self.state is State.SHUTDOWN:
             stream.end(Code.CANCELLED, "Channel closed!")
@@ -153,7 +155,7 @@ class Connector:
         self._waiting[stream] = None
         self.connect()
 
-    def _overflow(self, stream: Stream) -> bool:
+    def _try_overflow(self, stream: Stream) -> bool:
         """Start the call on an extra connection, or let it wait for one. Return False if there can be none."""
         for session in self._sessions:
             has_room = not session.is_draining and len(session.streams) < session.streams_max
@@ -175,7 +177,7 @@ class Connector:
         try:
             with suppress(OSError, ValueError):
                 async with asyncio.timeout(TIMEOUT_FACTOR_MAX * self._options.connect_timeout_ms / 1000):
-                    session = await self._connected()
+                    session = await self._open_session()
                     await session.ready
                 if not session.is_draining:
                     self._sessions.add(session)
@@ -188,7 +190,7 @@ class Connector:
             self._grow_at = self._loop.time() + GROW_RETRY_SECONDS
         self._start_waiting()
 
-    def _streams(self) -> list[Stream]:
+    def _unfinished_streams(self) -> list[Stream]:
         """Return all unfinished streams."""
         streams = list(self._waiting)
         for session in self._sessions:
@@ -200,14 +202,14 @@ class Connector:
     def connect(self) -> None:
         """Start connecting, unless a connection or an attempt already exists."""
         if self.state is State.IDLE:
-            self._set(State.CONNECTING)
+            self._set_state(State.CONNECTING)
             self._dial()
 
     def open_direct(self, path: str) -> DirectConnection | None:
         session = self._session
         if session is None or session.transport is None or session.transport.is_closing():
             return None
-        return DirectConnection(session, self.method(path, None, None), self._options)
+        return DirectConnection(session, self.method(path, serialize=None, deserialize=None), self._options)
 
     async def changed(self) -> None:
         """Wait for the next change of state."""
@@ -216,15 +218,15 @@ class Connector:
         await watcher
 
     async def close(self, grace: float | None) -> None:
-        self._set(State.SHUTDOWN)
+        self._set_state(State.SHUTDOWN)
         if grace:
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace):
-                    for stream in self._streams():
+                    for stream in self._unfinished_streams():
                         while stream.code is None:
                             await stream.waiter()
 
-        for stream in self._streams():
+        for stream in self._unfinished_streams():
             stream.cancel()
 
         self._session = None
@@ -241,18 +243,19 @@ class Connector:
 
     # Internals
 
-    def _retired(self, session: ClientSession) -> None:
+    def _on_retired(self, session: ClientSession) -> None:
         """Called when a session starts draining or is closed."""
+        # The server may have demanded fewer pings.
         self._keepalive_seconds = max(self._keepalive_seconds, session.next_keepalive_seconds)
         if session.is_closed:
             self._sessions.discard(session)
         if session is self._session:
             self._session = None
-            self._set(State.IDLE)
+            self._set_state(State.IDLE)
             if self._waiting or session.is_worn_out:  # reconnect now, so that the next call need not wait
                 self.connect()
 
-    def _set(self, state: State) -> None:
+    def _set_state(self, state: State) -> None:
         if state is self.state or self.state is State.SHUTDOWN:
             return
         self.state = state
@@ -272,7 +275,7 @@ class Connector:
         factor = min(2**self._failures, TIMEOUT_FACTOR_MAX)
         try:
             async with asyncio.timeout(factor * self._options.connect_timeout_ms / 1000):
-                session = await self._connected()
+                session = await self._open_session()
                 await session.ready
         except Exception as error:  # any error must be reported to the waiting calls
             self._failed(began, error, session)
@@ -283,7 +286,7 @@ class Connector:
             raise
         finally:
             self._dialing = None
-        self._succeeded(session)
+        self._adopt(session)
 
     def _on_unresponsive(self, old: ClientSession) -> None:
         if old is not self._session:
@@ -294,43 +297,43 @@ class Connector:
     async def _replace(self, old: ClientSession) -> None:
         """Open a second connection, and switch to it if it responds while `old` still does not."""
         new: ClientSession | None = None
-        self._skipped += 1
+        self._skipped_addresses += 1
         try:
             with suppress(OSError, ValueError):
                 async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
-                    new = await self._connected()
+                    new = await self._open_session()
                     await new.ready
                 await asyncio.sleep(GRACE_SECONDS)
                 if old is self._session and old.is_unresponsive and not new.is_draining:
-                    self._succeeded(new)
+                    self._adopt(new)
                     old.abort("the connection does not respond, and a new one works")
         finally:
             self._replacing = None
             if new is not None and new not in self._sessions:
                 new.abort("the connection is not needed")
 
-    async def _connected(self) -> ClientSession:
+    async def _open_session(self) -> ClientSession:
         """Open a connection, and return its session without waiting for the server's settings."""
         live = None
         tls_options: dict[str, Any] = {}
         if self._tls is not None:
-            live = self._load(self._tls)
+            live = self._load_tls(self._tls)
             tls_options = {
                 "ssl": live.context.current,
                 "server_hostname": self._tls.server_name or host_of(self._address),
                 "ssl_shutdown_timeout": TLS_END_SECONDS,
             }
 
-        sessions: list[ClientSession] = []
+        sessions: list[ClientSession] = []  # receives the session that the event loop creates
 
         def make_session() -> ClientSession:
-            session = ClientSession(self._flusher, self._options, self._keepalive_seconds, self._retired)
+            session = ClientSession(self._flusher, self._options, self._keepalive_seconds, self._on_retired)
             session.on_unresponsive = self._on_unresponsive
             sessions.append(session)
             return session
 
         try:
-            await connect(self._address, make_session, skipped=self._skipped, **tls_options)
+            await connect(self._address, make_session, skipped=self._skipped_addresses, **tls_options)
         except BaseException:
             # uvloop closes the transport of a cancelled attempt without notifying the protocol.
             for session in sessions:
@@ -357,38 +360,39 @@ class Connector:
 
         live.admission.watch(session.transport)
         if self._reload_timer is None:
-            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
+            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload_tls, live)
 
-    def _load(self, tls: ChannelTls) -> LiveTls:
+    def _load_tls(self, tls: ChannelTls) -> LiveTls:
         """Read the TLS files for a connection attempt. If they have become unusable, keep the last good ones."""
-        if self._live is None:
+        if self._live_tls is None:
             try:
-                self._live = LiveTls(tls)
+                self._live_tls = LiveTls(tls)
             except (OSError, ValueError) as error:
                 paths = (tls.ca_file, tls.cert_file, tls.key_file, tls.crl_file)
                 files = ", ".join(str(path) for path in paths if path)
                 raise ConnectionError(f"cannot load the TLS files {files}: {error}") from None
         else:
             with suppress(OSError, ValueError):
-                self._live.load()  # reload even if no file has changed, since the system's CAs may have changed
-        return self._live
+                self._live_tls.load()  # reload even if no file has changed, since the system's CAs may have changed
+        return self._live_tls
 
-    def _reload(self, live: LiveTls) -> None:
+    def _reload_tls(self, live: LiveTls) -> None:
         """Periodically reload changed TLS files, and close the connections if the server is no longer trusted."""
         self._reload_timer = None
         if self._sessions or self._dialing is not None:
-            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
+            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload_tls, live)
         with suppress(OSError, ValueError):
             live.load_if_changed()
 
-    def _succeeded(self, session: ClientSession) -> None:
+    def _adopt(self, session: ClientSession) -> None:
+        """Make a new session the main one and start the waiting calls, unless the server has already closed it."""
         if session.is_closed or session.is_draining:
             self._failed(self._loop.time(), ConnectionError("the server closed the connection immediately"), session)
             return
         self._failures = 0
         self._sessions.add(session)
         self._session = session
-        self._set(State.READY)
+        self._set_state(State.READY)
         self._start_waiting()
 
     def _start_waiting(self) -> None:
@@ -399,33 +403,36 @@ class Connector:
             stream.wake()  # wakes the tasks that are waiting to write to the stream
 
     def _failed(self, began: float, error: Exception, session: ClientSession | None) -> None:
+        """Record the reason, schedule the next attempt, and fail the calls that may not wait for it."""
         if session is not None:
             session.abort(str(error))
-        self._reason = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_text(error)}"
+        self._failure_reason = (
+            f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_describe_failure(error)}"
+        )
         was_disconnected = session is not None and not isinstance(error, TimeoutError)
         if self._tls is None and was_disconnected:
-            self._reason += _USE_TLS_HINT
+            self._failure_reason += _USE_TLS_HINT
         elif self._tls is not None and isinstance(error, ConnectionResetError):
-            self._reason += _USE_PLAIN_HINT
+            self._failure_reason += _USE_PLAIN_HINT
 
-        self._skipped += 1
+        self._skipped_addresses += 1
         options = self._options
         backoff = min(
             options.reconnect_backoff_ms_min / 1000 * BACKOFF_FACTOR**self._failures,
             options.reconnect_backoff_ms_max / 1000,
         )
-        self._failures = min(self._failures + 1, 100)
+        self._failures = min(self._failures + 1, _FAILURES_MAX)
         backoff *= random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
         self._retry = self._loop.call_at(began + backoff, self._dial)
 
-        self._set(State.TRANSIENT_FAILURE)
+        self._set_state(State.TRANSIENT_FAILURE)
         refused = [stream for stream in self._waiting if stream.is_refused_while_failing]
         for stream in refused:
             self._waiting.pop(stream, None)
-            stream.end(Code.UNAVAILABLE, self._reason)
+            stream.end(Code.UNAVAILABLE, self._failure_reason)
 
 
-def _text(error: Exception) -> str:
+def _describe_failure(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return "Failed to connect to remote host: timed out"
     if isinstance(error, socket.gaierror):

@@ -65,15 +65,18 @@ class DirectConnection:
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket.shutdown would drop the TLS layer
 
     def call(self, request: bytes, extra: list[tuple[str, str]] | None, timeout: float, wait_seconds: float) -> bytes:
-        """Return the response if it comes within `wait_seconds`. After any exception, the connection is unusable."""
+        """Return the response if it comes within `wait_seconds`. After any exception, the connection is unusable.
+
+        `extra` is the call's metadata. `timeout` is only sent to the server, as the call's deadline.
+        """
         deadline = time.monotonic() + wait_seconds
         sock = self._socket or self._connect(wait_seconds)
         if sock.gettimeout() != wait_seconds:
             sock.settimeout(wait_seconds)
 
         head: Headers = [*self._method.head, (b"grpc-timeout", encode_timeout(timeout)), *metadata.encode(extra)]
-        stream_id = 0 if self._is_shut_down else nghttp2.open_stream(self._connection, head)
-        if not stream_id or not nghttp2.message(self._connection, stream_id, frame(request)):
+        stream_id = nghttp2.NO_STREAM if self._is_shut_down else nghttp2.open_stream(self._connection, head)
+        if stream_id == nghttp2.NO_STREAM or not nghttp2.message(self._connection, stream_id, frame(request)):
             raise ConnectionError("the connection takes no more calls")
 
         try:
@@ -81,6 +84,7 @@ class DirectConnection:
         except nghttp2.NGH2Error as error:
             raise ConnectionError(str(error)) from error
 
+        # The body must be the gRPC prefix of one uncompressed message, followed by that message.
         response = body[HEAD_BYTES:]
         if body[:HEAD_BYTES] != head_of(response) or len(response) > self._method.receive_bytes_max:
             raise ConnectionError("the response is not one plain message")
@@ -111,7 +115,7 @@ class DirectConnection:
 
     def _connect(self, seconds: float) -> socket.socket:
         sock = self._socket = socket.socket(self._family)
-        weakref.finalize(self, sock.close)
+        weakref.finalize(self, sock.close)  # closes the socket only when no thread can be using it
         sock.settimeout(seconds)
         sock.connect(self._address)
         if self._family in (socket.AF_INET, socket.AF_INET6):

@@ -57,6 +57,8 @@ __all__ = [
     "reset",
 ]
 
+NO_STREAM: Final = 0  # no stream has this ID
+
 # The errors that mean that the stream or the connection is closed or closing.
 _GONE: Final = (StreamProtocolError, ConnectionStateError, ConnectionClosingError, ValueError)
 
@@ -92,15 +94,16 @@ def client_connection(*, header_bytes_max: int, stream_window: int, connection_w
 
 
 def open_stream(connection: Connection, head: Headers) -> int:
-    """Open a stream and return its ID, or 0 if the connection accepts no more streams."""
+    """Open a stream and return its ID, or NO_STREAM if the connection accepts no more streams."""
     fields: Any = head  # typed as Any, so that compiled code preserves subclasses of tuple
-    if fields[-1][0] == _UNIQUE_HEADER:
+    last_name = fields[-1][0]
+    if last_name == _UNIQUE_HEADER:  # the client sends the key as its last header
         fields = list(fields)
         fields[-1] = NeverIndexedHeader(*fields[-1])
     try:
         return connection.send_request(fields)
     except (*_GONE, NoAvailableStreamIDError):
-        return 0
+        return NO_STREAM
 
 
 def end(connection: Connection, stream_id: int) -> bool:
@@ -122,6 +125,7 @@ def acknowledge(connection: Connection, stream_id: int, size: int) -> bool:
 
 
 def data(connection: Connection, stream_id: int, body: bytes) -> bool:
+    """Queue data on a stream, and leave the stream open."""
     try:
         connection.send_data(stream_id, body)
     except _GONE:

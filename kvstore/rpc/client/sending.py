@@ -36,6 +36,7 @@ class ClientSending(Session, Generic[S]):
         self._started: set[int] = set()  # streaming calls that have sent a request, and so cannot be retried
 
     def send(self, stream_id: int, body: bytes) -> bool:
+        """Queue a request and schedule a write. Return False if the stream or the connection is closed."""
         self._started.add(stream_id)
         if not nghttp2.data(self.connection, stream_id, body):
             return False

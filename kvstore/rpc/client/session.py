@@ -2,6 +2,10 @@
 
 If every received byte has been acknowledged and the connection window is still small, the window has lost bytes through
 resets (see sending.py). The connection is then drained and replaced.
+
+A "probe" detects a dead connection sooner than keepalive does. If nothing arrives for `probe_ms` after a call has
+begun, the server is pinged. If the ping gets no response either, `on_unresponsive` lets the connector try a new
+connection.
 """
 
 import asyncio
@@ -42,6 +46,7 @@ PROBE_BYTES_MAX: Final = 64 * 1024  # more bytes than these count as an upload
 PROBE: Final = b"kvstore?"  # the payload of a ping that tests an unresponsive connection
 # etcd and kvstore close a connection at the third ping in a row that comes sooner than this, with no data between.
 PING_SECONDS_MIN: Final = 5.5
+QUICK_PINGS_MAX: Final = 2
 
 
 @final
@@ -67,18 +72,19 @@ class ClientSession(ClientSending[Stream]):
         self._probe_timer: asyncio.TimerHandle | None = None
         self._has_new_call = False  # a call has begun since the probe's timer was set
         self._probed_at = 0.0  # when the ping was sent to which the server has not responded yet, or 0
-        self._pinged_at = 0.0
+        self._pinged_at = 0.0  # when the last ping was sent, whether a probe or a keepalive
         self._sent_when_heard = 0  # the value of `sent_bytes` when data last arrived
-        self._pings = 0  # since the server has last sent data
-        self._retired = retired
+        self._pings_without_data = 0  # reset by each DATA frame from the server
+        self._notify_connector = retired
         self._options = options
+        # libnghttp2 reopens the window when half of it is used, so an intact window stays above this size.
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
         self._peer_header_bytes_max = HEADER_BYTES_MAX
         self._goaway_text = ""  # the text of the peer's GOAWAY
         # The last valid response headers and trailers. Most responses repeat them, so their validation can be skipped.
-        self._plain_head: Headers = ()
-        self._plain_end: Headers = ()
-        self._plain_ending: Ending = NO_TRAILERS
+        self._known_head: Headers = ()
+        self._known_trailers: Headers = ()
+        self._known_ending: Ending = NO_TRAILERS
         self._handlers: dict[type[nghttp2.Event], Callable[[Any], None]] = {
             ResponseReceived: self._on_response,
             DataReceived: self._on_data,
@@ -93,7 +99,7 @@ class ClientSession(ClientSending[Stream]):
     # For the connector
 
     def open(self, stream: Stream) -> bool:
-        """Start a call. Return False if this connection accepts no more calls."""
+        """Start a call, or fail it if its metadata is too large. Return False if the connection takes no more calls."""
         head = stream.request_headers()
         if stream.extra and stream.exceeds(self._peer_header_bytes_max):
             size = size_of(head)
@@ -103,7 +109,7 @@ class ClientSession(ClientSending[Stream]):
             return True
 
         stream_id = nghttp2.open_stream(self.connection, head)
-        if not stream_id:
+        if stream_id == nghttp2.NO_STREAM:
             return False
         self.streams[stream_id] = stream
         stream.session = self
@@ -120,33 +126,35 @@ class ClientSession(ClientSending[Stream]):
 
         self._has_new_call = True
         if self._probe_timer is None and self._options.probe_ms:
-            self._set_probe()
+            self._set_probe_timer()
         return True
 
     @property
     def is_unresponsive(self) -> bool:
+        """Whether nothing has arrived since the probe's ping was sent."""
         return not self.is_closed and self._heard < self._probed_at
 
-    def _set_probe(self) -> None:
+    def _set_probe_timer(self) -> None:
         self._has_new_call = False
         delivered = self.sent_bytes - undelivered_bytes(self._transport)
         self._probe_timer = self._loop.call_later(self._options.probe_ms / 1000, self._probe, self._heard, delivered)
 
-    def _probe(self, heard: float, delivered: int) -> None:
+    def _probe(self, heard_before: float, delivered_before: int) -> None:
         """Ping a server that has sent nothing since a call began, and report it if it ignores the ping too.
 
-        `heard` and `delivered` are from the time at which the timer was set.
+        The arguments are from when the timer was set: the time at which data had last arrived, and the number of bytes
+        that the server's machine had acknowledged.
         """
         self._probe_timer = None
         if self.is_closed:
             return
-        has_responded = self._heard != heard
+        has_responded = self._heard != heard_before
         if has_responded and not self._has_new_call:
             return
 
         now = self._loop.time()
         backlog = undelivered_bytes(self._transport)
-        is_uploading = backlog > 0 and self.sent_bytes - backlog > delivered
+        is_uploading = backlog > 0 and self.sent_bytes - backlog > delivered_before
         if has_responded or is_uploading:  # on a slow link, a ping waits behind an upload
             self._probed_at = 0.0
         elif self.is_unresponsive and self.on_unresponsive is not None:
@@ -154,11 +162,11 @@ class ClientSession(ClientSending[Stream]):
             may_be_in_proxy = backlog == 0 and self.sent_bytes - self._sent_when_heard > PROBE_BYTES_MAX
             if not may_be_in_proxy:
                 self.on_unresponsive(self)
-        elif self._pings < 2 or now >= self._pinged_at + PING_SECONDS_MIN:
+        elif self._pings_without_data < QUICK_PINGS_MAX or now >= self._pinged_at + PING_SECONDS_MIN:
             self._probed_at = now
             self.ping(PROBE)
             self.touch()
-        self._set_probe()
+        self._set_probe_timer()
 
     def drain(self) -> None:
         """Accept no new calls, and close the connection when the last call has finished."""
@@ -171,7 +179,7 @@ class ClientSession(ClientSending[Stream]):
         self.is_draining = True
         if self.on_retire is not None:
             self.on_retire()
-        self._retired(self)
+        self._notify_connector(self)
 
     # For Session
 
@@ -206,12 +214,12 @@ class ClientSession(ClientSending[Stream]):
         # Sending can produce events, for example when the last frame closes a stream. Handle them here, because there
         # may never be another read.
         self._dispatch()
-        self._flushed()
+        self._after_flush()
 
     def ping(self, opaque: bytes) -> None:
         with suppress(nghttp2.NGH2Error):  # the connection is closing
             self.connection.ping(opaque)
-        self._pings += 1
+        self._pings_without_data += 1
         self._pinged_at = self._loop.time()
 
     def fail(self, reason: str) -> None:
@@ -230,7 +238,7 @@ class ClientSession(ClientSending[Stream]):
             if handler is not None:
                 handler(event)
 
-    def _flushed(self) -> None:
+    def _after_flush(self) -> None:
         """Wake the writers that have room again, and drain the connection if resets have shrunk its window."""
         if self.is_closed:
             return
@@ -272,14 +280,15 @@ class ClientSession(ClientSending[Stream]):
             return
         headers = event.headers
         if event.end_stream:
+            # A trailers-only response. Without a gRPC status, as from a proxy, the HTTP status decides.
             ending = of_trailers(headers) or of_head(headers) or NO_TRAILERS
             self._finish(stream, ending, headers)
-        elif headers == self._plain_head:
+        elif headers == self._known_head:
             stream.on_head(headers, IDENTITY)
         else:
-            self._check_head(stream, headers)
+            self._accept_or_refuse_head(stream, headers)
 
-    def _check_head(self, stream: Stream, headers: Headers) -> None:
+    def _accept_or_refuse_head(self, stream: Stream, headers: Headers) -> None:
         failure = of_head(headers)
         size = size_of(headers)
         encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
@@ -291,7 +300,7 @@ class ClientSession(ClientSending[Stream]):
             stream.abandon(Code.INTERNAL, "the server used an unsupported compression")
         else:
             if encoding == IDENTITY:
-                self._plain_head = headers
+                self._known_head = headers
             stream.on_head(headers, encoding)
 
     def _too_large(self, size: int) -> Ending:
@@ -303,7 +312,7 @@ class ClientSession(ClientSending[Stream]):
         size = len(data)
         stream = self.streams.get(event.stream_id)
         self.outstanding += size
-        self._pings = 0
+        self._pings_without_data = 0
         if stream is None:
             self.give_back(size, event.stream_id)
             return
@@ -318,24 +327,24 @@ class ClientSession(ClientSending[Stream]):
             self.outstanding -= consumed
             nghttp2.acknowledge(self.connection, event.stream_id, consumed)
         if event.end_stream and event.stream_id in self.streams:
-            self._finish(stream, NO_TRAILERS, ())
+            self._finish(stream, NO_TRAILERS, headers=())
 
     def _on_trailers(self, event: TrailersReceived) -> None:
         stream = self.streams.get(event.stream_id)
         if stream is None:
             return
         headers = event.headers
-        if headers == self._plain_end:
-            self._finish(stream, self._plain_ending, headers)
+        if headers == self._known_trailers:
+            self._finish(stream, self._known_ending, headers)
             return
 
         ending = of_trailers(headers) or NO_TRAILERS
         size = size_of(headers)
         if size > self._options.metadata_bytes_max:
-            self._finish(stream, self._too_large(size), ())
+            self._finish(stream, self._too_large(size), headers=())
             return
-        self._plain_end = headers
-        self._plain_ending = ending
+        self._known_trailers = headers
+        self._known_ending = ending
         self._finish(stream, ending, headers)
 
     def _finish(self, stream: Stream, ending: Ending, headers: Headers) -> None:
@@ -355,11 +364,11 @@ class ClientSession(ClientSending[Stream]):
     def _on_closed(self, event: StreamClosed) -> None:
         stream = self.streams.pop(event.stream_id, None)
         if stream is not None:
-            self._closed(stream, event)
+            self._retry_or_fail(stream, event)
         if self.is_draining and not self.streams:
             self.close("drained")
 
-    def _closed(self, stream: Stream, event: StreamClosed) -> None:
+    def _retry_or_fail(self, stream: Stream, event: StreamClosed) -> None:
         """Handle a stream that was closed without a status."""
         can_send = event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
         is_retried = event.error_code == ErrorCode.REFUSED_STREAM and can_send and stream.may_retry
@@ -371,9 +380,11 @@ class ClientSession(ClientSending[Stream]):
         code, details = of_reset(event.error_code) if event.error_code else NO_TRAILERS
         if event.local_error is not None:
             details = str(event.local_error)
+            # The library reports oversized headers in the text of its error.
             if "header" in details and "exceeds" in details:
                 code = Code.RESOURCE_EXHAUSTED
-        is_overdue = stream.grain != 0 and stream.deadline <= self._loop.time()
+        has_deadline = stream.grain != 0
+        is_overdue = has_deadline and stream.deadline <= self._loop.time()
         if code is Code.CANCELLED and is_overdue:
             code, details = DEADLINE
         stream.end(code, details)
@@ -386,6 +397,7 @@ class ClientSession(ClientSending[Stream]):
             self.ready.set_result(None)
 
     def _on_goaway(self, event: GoAwayReceived) -> None:
+        """Drain the connection, and retry or fail the calls that the server says it has not processed."""
         if event.error_code:
             text = event.debug_data.decode("utf-8", "replace")
             self._goaway_text = f"GOAWAY received; Error code: {event.error_code}; Debug Text: {text}"

@@ -91,9 +91,9 @@ class Stream(ABC):
         self.timeout = timeout
         self.extra = extra
         self.is_refused_while_failing = not wait_for_ready
-        self.compression = compression
+        self.compression = compression  # the compression of the requests
         self.body: bytes | None = None  # the framed request, if the call has a single request
-        self.session: ClientSending[Stream] | None = None
+        self.session: ClientSending[Stream] | None = None  # None while the call waits for a connection
         self.stream_id = 0
         self.grain = 0  # the number of the call's timer bucket (wire/deadlines.py), or 0 without a deadline
         self.deadline = 0.0
@@ -102,15 +102,16 @@ class Stream(ABC):
         self.code: Code | None = None  # the final status code; None until the caller can see it
         self.details = ""
         self.is_over = False  # nothing more is sent or received
-        self.is_half_closed = False
+        self.is_half_closed = False  # the client has finished sending
         self.is_locally_cancelled = False
-        self.has_waited = False
+        self.has_waited = False  # the call was queued or retried, so a part of its timeout is used up
         self.has_retried = False
-        self.encoding = IDENTITY
+        self.encoding = IDENTITY  # the compression of the responses
+        # The following are created on first use, because most calls need few of them.
         self.deframer: Deframer | None = None
         self.waiters: list[asyncio.Future[None]] | None = None
         self.head_waiters: list[asyncio.Future[None]] | None = None
-        self.callbacks: list[Callable[[], None]] | None = None
+        self.callbacks: list[Callable[[], None]] | None = None  # called when the call finishes
         self.poller: asyncio.Task[None] | None = None  # the task that sends what the caller's iterator yields
 
     # For the caller's side
@@ -136,6 +137,7 @@ class Stream(ABC):
         return future
 
     def head_waiter(self) -> "asyncio.Future[None]":
+        """Return a future that resolves when the response headers arrive or the call finishes."""
         future = self.method.loop.create_future()
         if self.head_waiters is None:
             self.head_waiters = []
@@ -219,7 +221,7 @@ class Stream(ABC):
             return [*self.method.head, *self.extra] if self.extra else self.method.head
         if self.has_waited:
             seconds_left = max(self.deadline - self.method.loop.time(), 0.001)
-            encoded = metadata.encode_timeout(seconds_left)
+            encoded = metadata.encode_timeout(seconds_left)  # bypasses the cache, since this value will not recur
         else:
             encoded = encode_timeout(timeout)
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
@@ -252,7 +254,7 @@ class Stream(ABC):
         self.head = headers
         self.encoding = encoding
         if self.head_waiters is not None:
-            _wake(self.head_waiters)
+            _resolve_all(self.head_waiters)
 
     @abstractmethod
     def on_data(self, data: bytes) -> int:
@@ -263,6 +265,7 @@ class Stream(ABC):
         """Handle the server's final status."""
 
     def messages(self, data: bytes) -> list[bytes]:
+        """Consume data, and return the messages that it completes. Raises KvError."""
         deframer = self.deframer
         if deframer is None:
             deframer = self.deframer = Deframer(self.method.receive_bytes_max, self.encoding)
@@ -279,6 +282,7 @@ class Stream(ABC):
     # Finishing
 
     def expire(self) -> None:
+        """Called by `Deadlines` when the call's deadline has passed."""
         self.abandon(*DEADLINE)
 
     def fail(self, error: KvError) -> None:
@@ -304,7 +308,7 @@ class Stream(ABC):
         self.over()
 
         if self.head_waiters is not None:
-            _wake(self.head_waiters)
+            _resolve_all(self.head_waiters)
         self.wake()
         callbacks = self.callbacks
         if callbacks is not None:
@@ -324,7 +328,7 @@ class Stream(ABC):
             poller.cancel()
 
 
-def _wake(waiters: "list[asyncio.Future[None]]") -> None:
+def _resolve_all(waiters: "list[asyncio.Future[None]]") -> None:
     for waiter in waiters:
         if not waiter.done():
             waiter.set_result(None)
@@ -369,11 +373,12 @@ class UnaryResponse(Stream):
 
     def on_data(self, data: bytes) -> int:
         size = len(data)
-        # Nearly all responses are one uncompressed message in one frame.
+        # Nearly all responses are one uncompressed message in one frame. Its prefix is a compression flag (one byte)
+        # and a big-endian length (four bytes), and is parsed inline for speed.
         is_first_frame = self.message is None and self.deframer is None
         if is_first_frame and size >= HEAD_BYTES and data[0] == 0:
-            announced = data[1] << 24 | data[2] << 16 | data[3] << 8 | data[4]
-            if announced == size - HEAD_BYTES and announced <= self.method.receive_bytes_max:
+            message_bytes = data[1] << 24 | data[2] << 16 | data[3] << 8 | data[4]
+            if message_bytes == size - HEAD_BYTES and message_bytes <= self.method.receive_bytes_max:
                 self.message = data[HEAD_BYTES:]
                 return size
 
@@ -431,12 +436,13 @@ class ResponseStream(Stream):
             self.partial_bytes += size
             return 0
 
-        owed = self.partial_bytes + size
+        unacknowledged_bytes = self.partial_bytes + size
         self.partial_bytes = 0
         inbox = self.inbox
+        # All of these bytes are acknowledged when the last of the messages is read.
         for message in messages[:-1]:
             inbox.append((message, 0))
-        inbox.append((messages[-1], owed))
+        inbox.append((messages[-1], unacknowledged_bytes))
         self.wake()
         return 0
 
@@ -452,7 +458,10 @@ class ResponseStream(Stream):
         self.wake()  # wakes the waiting writers
 
     def take(self) -> bytes:
-        """Remove and return the oldest message. The inbox must not be empty."""
+        """Remove and return the oldest message. The inbox must not be empty.
+
+        This reopens the flow-control window. After the last message, it reports a status that was held back.
+        """
         message, size = self.inbox.popleft()
         self.taken_bytes += size
         if not self.inbox:
@@ -467,6 +476,7 @@ class ResponseStream(Stream):
         return message
 
     def end(self, code: Code, details: str, trailers: Headers = ()) -> None:
+        """Drop the unread messages, acknowledge their bytes, and report the status."""
         if self.code is None and (self.inbox or self.partial_bytes or self.taken_bytes):
             self.taken_bytes += self.partial_bytes + sum([size for _, size in self.inbox])
             self.partial_bytes = 0
@@ -475,6 +485,7 @@ class ResponseStream(Stream):
         super().end(code, details, trailers)
 
     def _give_back(self) -> None:
+        """Acknowledge the bytes that have been read, so that the server may send more."""
         taken = self.taken_bytes
         self.taken_bytes = 0
         if taken and self.session is not None:

@@ -6,6 +6,7 @@ from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
+# Frame types
 DATA: Final = 0
 HEADERS: Final = 1
 PRIORITY: Final = 2
@@ -17,6 +18,8 @@ GOAWAY: Final = 7
 WINDOW_UPDATE: Final = 8
 CONTINUATION: Final = 9
 
+# Frame flags
+NO_FLAGS: Final = 0
 END_STREAM: Final = 0x1
 ACK: Final = 0x1
 END_HEADERS: Final = 0x4
@@ -27,7 +30,8 @@ HEAD: Final = Struct(">IBI")  # the frame header: size << 8 | type, flags, strea
 HEAD_BYTES: Final = 9
 PAYLOAD_BYTES_MAX: Final = 16_384  # the frame size that every peer accepts, and our own limit
 NUMBER_MAX: Final = 2**31 - 1  # the largest stream ID and window size
-FIRST_WINDOW: Final = 65_535
+FIRST_WINDOW: Final = 65_535  # the size of a flow-control window until the peer changes it
+CONNECTION_ID: Final = 0  # the stream ID of frames that concern the whole connection
 
 
 class Setting(IntEnum):
@@ -67,10 +71,12 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
 
 
 def number(value: int) -> bytes:
+    """Encode a 32-bit field, such as a stream ID, a window increment or an error code."""
     return value.to_bytes(4, "big")
 
 
 def unpadded(payload: bytes) -> bytes:
+    """Return the content of a padded payload: the padding's length (one byte), the content, and the padding."""
     if not payload or payload[0] >= len(payload):
         raise Violation("more padding than the frame has")
     return payload[1 : len(payload) - payload[0]]

@@ -17,40 +17,48 @@ from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers, size_of
 
 BYTES_MAX: Final = 1024 * 1024  # larger headers close the connection; the per-call limit is far lower
 REMEMBERED_BYTES: Final = 8 * 1024  # the size limit of a connection's header cache
-ANY_LENGTH: Final = -1
-KEY: Final = IDEMPOTENCY_KEY.encode()
+ANY_LENGTH: Final = -1  # the request has no content-length
+KEY: Final = IDEMPOTENCY_KEY.encode()  # the name of the header
 
 _TIMEOUT: Final = b"grpc-timeout"
 _LENGTH_DIGITS_MAX: Final = 18  # a content-length must fit into 63 bits
+
+# The parts of the first byte of an HPACK string.
+_HUFFMAN_FLAG: Final = 0x80
+_LENGTH_MASK: Final = 0x7F
 
 # The HPACK encodings with which the header of the idempotency key can begin.
 _NOT_INDEXED: Final = b"\x00"
 _NEVER_INDEXED: Final = b"\x10"
 _PLAIN_KEY: Final = bytes([len(KEY)]) + KEY
-_HUFFMAN_KEY: Final = bytes.fromhex("8b3485a6b3a4b513d2dd4beb")
-_KEY_LITERALS: Final = [
+_HUFFMAN_KEY: Final = bytes.fromhex("8b3485a6b3a4b513d2dd4beb")  # the same name and its length, Huffman-coded
+_KEY_PREFIXES: Final = [
     _NOT_INDEXED + _PLAIN_KEY,
     _NOT_INDEXED + _HUFFMAN_KEY,
     _NEVER_INDEXED + _PLAIN_KEY,
     _NEVER_INDEXED + _HUFFMAN_KEY,
 ]
 
-_NAME: Final = re.compile(rb"[0-9a-z!#$%&'*+.^_`|~-]+")
+_NAME: Final = re.compile(rb"[0-9a-z!#$%&'*+.^_`|~-]+")  # a lower-case token, such as content-type
+# Text such as "Bearer abc": no control characters except tabs, and no space or tab at either end.
 _VALUE: Final = re.compile(rb"(?![ \t])[\t\x20-\x7e\x80-\xff]*+(?<![ \t])")
-_PSEUDO: Final = frozenset([b":method", b":scheme", b":path", b":authority"])
-_OF_HTTP1: Final = frozenset([b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"])
+_PSEUDO_NAMES: Final = frozenset([b":method", b":scheme", b":path", b":authority"])
+_HTTP1_ONLY_NAMES: Final = frozenset(
+    [b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"]
+)
 
 
 def _are_valid(headers: Headers, by_name: dict[bytes, bytes]) -> bool:
     """Return whether the headers are valid. Pseudo-headers must come first and must not repeat."""
-    pseudo_count = len(_PSEUDO.intersection(by_name))
+    pseudo_count = len(_PSEUDO_NAMES.intersection(by_name))
+    # _NAME allows no colon, so this also rejects a pseudo-header that is late, repeated or unknown.
     if not all(_NAME.fullmatch(name) for name, _ in headers[pseudo_count:]):
         return False
     if not all(_VALUE.fullmatch(value) for _, value in headers):
         return False
-    if not _OF_HTTP1.isdisjoint(by_name):
+    if not _HTTP1_ONLY_NAMES.isdisjoint(by_name):
         return False
-    return by_name.get(b"te", b"trailers").lower() == b"trailers"
+    return by_name.get(b"te", b"trailers").lower() == b"trailers"  # the only value of te that HTTP/2 allows
 
 
 def _content_length(headers: Headers) -> int | None:
@@ -90,7 +98,7 @@ class Fields:
         self.length = ANY_LENGTH if length is None else length
         is_valid = length is not None and _are_valid(headers, self.by_name)
         self.is_request = is_valid and _has_request_line(self.by_name)
-        self.is_trailer = is_valid and _PSEUDO.isdisjoint(self.by_name)
+        self.is_trailer = is_valid and _PSEUDO_NAMES.isdisjoint(self.by_name)
 
 
 @final
@@ -101,8 +109,8 @@ class Head:
 
     def __init__(self, fields: Fields, timeout: bytes | None, key: bytes = b"") -> None:
         self.fields = fields
-        self.timeout = timeout
-        self.key = key
+        self.timeout = timeout  # the value of grpc-timeout, such as b"5S"
+        self.key = key  # empty if the call has no idempotency key
 
 
 @final
@@ -111,12 +119,12 @@ class Heads:
 
     def __init__(self) -> None:
         self._decoder = Decoder()
-        self._by_block: dict[bytes, Head] = {}
-        self._fields: dict[tuple[Header, ...], Fields] = {}
+        self._by_block: dict[bytes, Head] = {}  # a cache by encoded block, which saves the decoding
+        self._fields: dict[tuple[Header, ...], Fields] = {}  # a cache by decoded headers, which saves the validation
         self._bytes = 0  # the size of both caches
-        self._last = Fields([])
-        self._key_literal = b""  # the entry of _KEY_LITERALS that this client uses
-        self._timeout_at = 0  # the position of the timeout in the previous header list
+        self._last_fields = Fields([])
+        self._key_prefix = b""  # the entry of _KEY_PREFIXES that this client uses; empty until that is known
+        self._timeout_position = 0  # the position of the timeout in the previous header list
 
     def read(self, block: bytes) -> Head:
         """Decode a header block. Raises Violation."""
@@ -124,21 +132,22 @@ class Heads:
         if head is not None:
             return head
 
-        if self._key_literal:
-            rest, _, value = block.rpartition(self._key_literal)
-            head = self._by_block.get(rest)
-            if rest and head is not None and _is_string(value):
-                return Head(head.fields, head.timeout, _string(value))
+        # The block may be a cached one, followed by a new idempotency key.
+        if self._key_prefix:
+            before_key, _, encoded_key = block.rpartition(self._key_prefix)
+            head = self._by_block.get(before_key)
+            if before_key and head is not None and _is_short_string(encoded_key):
+                return Head(head.fields, head.timeout, _decode_short_string(encoded_key))
 
-        changes = self._decoder.changes
+        table_changes = self._decoder.changes
         headers = self._decoder.decode(block)
-        last = headers[-1] if headers else None
-        head = self._head_of(headers)
-        if self._decoder.changes != changes:
+        last_name = headers[-1][0] if headers else None
+        head = self._split_headers(headers)
+        if self._decoder.changes != table_changes:
             self._by_block.clear()  # the cached blocks refer to the old HPACK table
         elif head.key:
-            ends_with_key = last is not None and last[0] == KEY
-            if ends_with_key and KEY not in head.fields.by_name:
+            has_second_key = KEY in head.fields.by_name
+            if last_name == KEY and not has_second_key:
                 self._remember_without_key(block, head)
         else:
             self._by_block[block] = head
@@ -152,28 +161,29 @@ class Heads:
 
     def _remember_without_key(self, block: bytes, head: Head) -> None:
         """Cache the part of the block that comes before the idempotency key."""
-        for literal in _KEY_LITERALS:
-            rest, _, value = block.rpartition(literal)
-            if not rest or not _is_string(value):
+        for prefix in _KEY_PREFIXES:
+            before_key, _, encoded_key = block.rpartition(prefix)
+            if not before_key or not _is_short_string(encoded_key):
                 continue
             # Check that the match really is the key's header: the same bytes may occur inside another header's value.
-            if _string(value) == head.key:
-                self._key_literal = literal
-                self._by_block[rest] = Head(head.fields, head.timeout)
-                self._bytes += len(rest) + ENTRY_BYTES
+            if _decode_short_string(encoded_key) == head.key:
+                self._key_prefix = prefix
+                self._by_block[before_key] = Head(head.fields, head.timeout)
+                self._bytes += len(before_key) + ENTRY_BYTES
                 return
 
-    def _head_of(self, headers: list[Header]) -> Head:
+    def _split_headers(self, headers: list[Header]) -> Head:
         """Remove the timeout and the idempotency key from the list, and look up the remaining fields."""
         timeout = None
-        position = self._timeout_at
+        # Try the previous position first. If there is no timeout, the search leaves `position` at the end of the list.
+        position = self._timeout_position
         if position >= len(headers) or headers[position][0] != _TIMEOUT:
             position = 0
             for name, _ in headers:
                 if name == _TIMEOUT:
                     break
                 position += 1
-            self._timeout_at = position
+            self._timeout_position = position
         if position < len(headers):
             timeout = headers[position][1]
             # An overlong timeout is invalid. It is left in the list, so that it counts towards the size limit.
@@ -181,24 +191,24 @@ class Heads:
                 del headers[position]
 
         key = b""
-        if headers != self._last.headers:
+        if headers != self._last_fields.headers:
             key = _pop_key(headers)
-            rest = tuple(headers)
-            if rest not in self._fields:
-                self._fields[rest] = Fields(headers)
-                self._bytes += self._fields[rest].size
-            self._last = self._fields[rest]
-        return Head(self._last, timeout, key)
+            shared_headers = tuple(headers)
+            if shared_headers not in self._fields:
+                self._fields[shared_headers] = Fields(headers)
+                self._bytes += self._fields[shared_headers].size
+            self._last_fields = self._fields[shared_headers]
+        return Head(self._last_fields, timeout, key)
 
 
-def _is_string(data: bytes) -> bool:
+def _is_short_string(data: bytes) -> bool:
     """Whether the bytes are exactly one short, non-empty HPACK string."""
-    return 1 < len(data) < 128 and data[0] & 0x7F == len(data) - 1
+    return 1 < len(data) < 128 and data[0] & _LENGTH_MASK == len(data) - 1
 
 
-def _string(data: bytes) -> bytes:
+def _decode_short_string(data: bytes) -> bytes:
     """Decode a short HPACK string. Its first byte has the Huffman flag and the length."""
-    return decode_huffman(data[1:]) if data[0] & 0x80 else data[1:]
+    return decode_huffman(data[1:]) if data[0] & _HUFFMAN_FLAG else data[1:]
 
 
 def _pop_key(headers: list[Header]) -> bytes:

@@ -2,6 +2,16 @@
 
 The static table and the Huffman code come from the hpack package. Its decoder is not used, because it takes longer for
 the headers of a call than a member takes for the whole call.
+
+A header block is a series of instructions. The first byte of each has the kind in its high bits, and begins an integer:
+
+    1xxxxxxx    indexed: the header at this index of the table
+    01xxxxxx    a literal that is inserted into the table: the index of its name, and then its value as a string
+    001xxxxx    resize: the new size limit of the dynamic table
+    000.xxxx    a literal that is not inserted
+
+In a literal, the index 0 means that the name follows as a string. A string is a Huffman flag, a length and the bytes.
+An integer whose bits are all set continues in the following bytes, seven bits at a time.
 """
 
 from typing import Final, final
@@ -17,36 +27,62 @@ TABLE_BYTES_MAX: Final = 4096  # the default size of the dynamic table, which we
 HEADERS_MAX: Final = 1024  # the most headers in one block
 NO_TABLE: Final = b"\x20"  # the instruction that sets the size of the dynamic table to 0
 
-_LONG_BYTES: Final = 32
+# The bit that marks each kind of instruction, and the mask of the integer in the same byte.
+_INDEXED: Final = 0x80
+_INDEXED_MASK: Final = 0x7F
+_INSERTED: Final = 0x40
+_INSERTED_MASK: Final = 0x3F
+_RESIZE: Final = 0x20
+_RESIZE_MASK: Final = 0x1F
+_LITERAL_MASK: Final = 0x0F
+_NEW_NAME: Final = b"\0"  # a literal that is not inserted, and whose name follows
+
+# The first byte of a string.
+_HUFFMAN: Final = 0x80
+_LENGTH_MASK: Final = 0x7F
+
+# The later bytes of an integer.
+_CONTINUES: Final = 0x80
+_DIGIT_MASK: Final = 0x7F
+
+# The exclusive upper bounds of the bytes that `Decoder.decode` handles inline.
+_INDEXED_END: Final = _INDEXED | _INDEXED_MASK
+_INSERTED_END: Final = _INSERTED | _INSERTED_MASK
+_SHORT_HUFFMAN_END: Final = _HUFFMAN | 16
+
+_RESIZE_OFFSET_MAX: Final = 32  # resize instructions must be within this many bytes of a block's start
+_LONG_BYTES: Final = 32  # a string of at least this size is worth caching
+
 _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexed from 1
-_NEWEST: Final = len(_STATIC)
-_INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
-_NAMES: Final = {name: index for index, (name, _) in enumerate(_STATIC)}
-_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches the results of _step; there are at most 65,536
+_FIRST_DYNAMIC_INDEX: Final = len(_STATIC)
+_INDEX_BY_HEADER: Final = {header: index for index, header in enumerate(_STATIC)}
+_INDEX_BY_NAME: Final = {name: index for index, (name, _) in enumerate(_STATIC)}
+_HUFFMAN_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # a cache with at most 65,536 entries
 
 
 def encode(headers: Headers) -> bytes:
     """Encode headers without the dynamic table, so that the block is valid on any connection at any time."""
     parts = []
     for name, value in headers:
-        if index := _INDEXES.get((name, value)):
-            parts.append(bytes([0x80 | index]))
-        elif index := _NAMES.get(name):
-            parts += [_integer(index, 0x0F), _integer(len(value), 0x7F), value]
+        if index := _INDEX_BY_HEADER.get((name, value)):
+            parts.append(bytes([_INDEXED | index]))
+        elif index := _INDEX_BY_NAME.get(name):
+            parts += [_encode_integer(index, _LITERAL_MASK), _encode_integer(len(value), _LENGTH_MASK), value]
         else:
-            parts += [b"\0", _integer(len(name), 0x7F), name.lower(), _integer(len(value), 0x7F), value]
+            name_length = _encode_integer(len(name), _LENGTH_MASK)
+            parts += [_NEW_NAME, name_length, name.lower(), _encode_integer(len(value), _LENGTH_MASK), value]
     return b"".join(parts)
 
 
-def _integer(value: int, mask: int) -> bytes:
+def _encode_integer(value: int, mask: int) -> bytes:
     """Encode an integer whose first byte has only the bits of `mask` available (RFC 7541 section 5.1)."""
     if value < mask:
         return bytes([value])
 
     parts = [mask]
     value = value - mask
-    while value >= 0x80:
-        parts.append(value & 0x7F | 0x80)
+    while value > _DIGIT_MASK:
+        parts.append(value & _DIGIT_MASK | _CONTINUES)
         value >>= 7
     return bytes([*parts, value])
 
@@ -57,20 +93,23 @@ def _invalid(what: str) -> Violation:
 
 def decode_huffman(coded: bytes) -> bytes:
     """Decode a Huffman-coded string, one byte at a time. Raises Violation."""
-    state = 0
+    state = 0  # kept multiplied by 256, so that adding a byte gives the cache key
     may_end = True
     parts = []
     for byte in coded:
         key = state + byte
-        state, part, may_end = _STEPS[key] if key in _STEPS else _step(key)
+        state, part, may_end = _HUFFMAN_STEPS[key] if key in _HUFFMAN_STEPS else _huffman_step(key)
         parts.append(part)
     if not may_end:
         raise _invalid("a Huffman code that is cut off")
     return b"".join(parts)
 
 
-def _step(key: int) -> tuple[int, bytes, bool]:
-    """Decode one byte with hpack's state machine, which reads four bits per step. `key` is state * 256 + byte."""
+def _huffman_step(key: int) -> tuple[int, bytes, bool]:
+    """Decode one byte with hpack's state machine, which reads four bits per step, and cache the result.
+
+    `key` is state * 256 + byte. Returns the next state * 256, the decoded bytes, and whether the string may end here.
+    """
     state = key >> 8
     flags = 0
     part = b""
@@ -80,7 +119,7 @@ def _step(key: int) -> tuple[int, bytes, bool]:
             raise _invalid("an invalid Huffman code")
         if flags & HUFFMAN_EMIT_SYMBOL:
             part += bytes([symbol])
-    step = _STEPS[key] = (state << 8, part, bool(flags & HUFFMAN_COMPLETE))
+    step = _HUFFMAN_STEPS[key] = (state << 8, part, bool(flags & HUFFMAN_COMPLETE))
     return step
 
 
@@ -91,7 +130,7 @@ class Decoder:
     def __init__(self) -> None:
         self.changes = 0  # counts table changes; a decoded block may be cached until the next change
         self._table = list(_STATIC)  # the static table, followed by the dynamic table
-        self._bytes = 0
+        self._bytes = 0  # the size of the dynamic table
         self._bytes_max = TABLE_BYTES_MAX
         self._offset = 0  # the position in the block that is being read
         # The last long string is cached, because some clients resend their token in every call.
@@ -99,7 +138,7 @@ class Decoder:
         self._long_decoded = b""
 
     def decode(self, block: bytes) -> list[Header]:
-        """Decode a header block. Raises Violation."""
+        """Decode a header block. The two commonest instructions are handled inline, for speed. Raises Violation."""
         headers: list[Header] = []
         table = self._table
         offset = 0
@@ -107,21 +146,22 @@ class Decoder:
 
         try:
             while offset < end:
-                first = block[offset]
-                if 0x80 < first < 0xFF:  # an index that fits into one byte
-                    headers.append(table[first - 0x80])
+                first_byte = block[offset]
+                if _INDEXED < first_byte < _INDEXED_END:  # an index that fits into one byte
+                    headers.append(table[first_byte - _INDEXED])
                     offset += 1
                 elif len(headers) > HEADERS_MAX:
                     break
-                elif 0x40 < first < 0x7F and 0x80 < block[offset + 1] < 0x90:
+                elif _INSERTED < first_byte < _INSERTED_END and _HUFFMAN < block[offset + 1] < _SHORT_HUFFMAN_END:
                     # An indexed name with a short Huffman-coded value, such as a timeout.
                     start = offset + 2
-                    offset = start + block[offset + 1] - 0x80
-                    name, _ = table[first - 0x40]
+                    size = block[offset + 1] - _HUFFMAN
+                    offset = start + size
+                    name, _ = table[first_byte - _INSERTED]
                     self._insert((name, decode_huffman(block[start:offset])), headers)
                 else:
                     self._offset = offset
-                    self._instruction(block, first, headers)
+                    self._read_instruction(block, first_byte, headers)
                     offset = self._offset
         except IndexError:
             raise _invalid("no end, or an index beyond the table") from None
@@ -132,47 +172,49 @@ class Decoder:
             raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
         return headers
 
-    def _instruction(self, block: bytes, first: int, headers: list[Header]) -> None:
+    def _read_instruction(self, block: bytes, first_byte: int, headers: list[Header]) -> None:
         """Decode one instruction, whose kind is in the high bits of its first byte (RFC 7541 section 6)."""
-        if first == 0x80:
+        if first_byte == _INDEXED:
             raise _invalid("the index 0")
-        if first & 0x80:  # a header from the table
-            headers.append(self._table[self._integer(block, 0x7F)])
-        elif first & 0x40:  # a literal that is added to the table
-            self._insert(self._literal(block, 0x3F), headers)
-        elif first & 0x20:  # a new size of the table
-            self._bytes_max = self._integer(block, 0x1F)
-            is_late = len(headers) > 0 or self._offset > _LONG_BYTES
+        if first_byte & _INDEXED:
+            headers.append(self._table[self._read_integer(block, _INDEXED_MASK)])
+        elif first_byte & _INSERTED:
+            self._insert(self._read_literal(block, _INSERTED_MASK), headers)
+        elif first_byte & _RESIZE:
+            self._bytes_max = self._read_integer(block, _RESIZE_MASK)
+            is_late = len(headers) > 0 or self._offset > _RESIZE_OFFSET_MAX
             if is_late or self._bytes_max > TABLE_BYTES_MAX:
                 raise _invalid("a size of the table that is too large or comes too late")
             self._evict()
         else:  # a literal that is not added to the table
-            headers.append(self._literal(block, 0x0F))
+            headers.append(self._read_literal(block, _LITERAL_MASK))
 
     def _insert(self, header: Header, headers: list[Header]) -> None:
+        """Append the header to `headers`, and make it the newest entry of the dynamic table."""
         headers.append(header)
-        self._table.insert(_NEWEST, header)
+        self._table.insert(_FIRST_DYNAMIC_INDEX, header)
         name, value = header
         self._bytes += len(name) + len(value) + ENTRY_BYTES
         self._evict()
 
     def _evict(self) -> None:
+        """Count a change of the dynamic table, and drop its oldest entries until it fits."""
         self.changes += 1
         while self._bytes > self._bytes_max:
             name, value = self._table.pop()
             self._bytes -= len(name) + len(value) + ENTRY_BYTES
 
-    def _literal(self, block: bytes, mask: int) -> Header:
-        index = self._integer(block, mask)
-        name = self._table[index][0] if index else self._string(block)
-        return name, self._string(block)
+    def _read_literal(self, block: bytes, mask: int) -> Header:
+        index = self._read_integer(block, mask)
+        name = self._table[index][0] if index else self._read_string(block)
+        return name, self._read_string(block)
 
-    def _string(self, block: bytes) -> bytes:
-        is_coded = block[self._offset] & 0x80
-        size = self._integer(block, 0x7F)
+    def _read_string(self, block: bytes) -> bytes:
+        is_huffman_coded = block[self._offset] & _HUFFMAN
+        size = self._read_integer(block, _LENGTH_MASK)
         raw = block[self._offset : self._offset + size]
         self._offset += size
-        if not is_coded:
+        if not is_huffman_coded:
             return raw
         if not _LONG_BYTES <= size <= TABLE_BYTES_MAX:
             return decode_huffman(raw)
@@ -181,15 +223,15 @@ class Decoder:
             self._long_encoded = raw
         return self._long_decoded
 
-    def _integer(self, block: bytes, mask: int) -> int:
+    def _read_integer(self, block: bytes, mask: int) -> int:
         value = block[self._offset] & mask
         self._offset += 1
         if value < mask:
             return value
-        for shift in range(0, 35, 7):
+        for shift in range(0, 35, 7):  # five bytes are enough for 32 bits
             byte = block[self._offset]
             self._offset += 1
-            value += (byte & 0x7F) << shift
-            if byte < 0x80:
+            value += (byte & _DIGIT_MASK) << shift
+            if not byte & _CONTINUES:
                 return value
         raise _invalid("a number that is too long")

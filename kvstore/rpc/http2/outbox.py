@@ -14,6 +14,7 @@ from typing import Final, final
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.rpc.http2.frames import (
+    CONNECTION_ID,
     CONTINUATION,
     DATA,
     END_HEADERS,
@@ -22,6 +23,7 @@ from kvstore.rpc.http2.frames import (
     HEAD,
     HEAD_BYTES,
     HEADERS,
+    NO_FLAGS,
     NUMBER_MAX,
     PAYLOAD_BYTES_MAX,
     Reason,
@@ -37,13 +39,18 @@ OK: Final[Headers] = ((b"grpc-status", b"0"),)
 
 # Precomputed parts of a unary response. Before the message come the RESPONSE headers, the DATA frame header and the
 # gRPC length prefix; after it come the trailers.
-_RESPONSE: Final = encode(RESPONSE)
-_OK: Final = encode(OK)
-_RESPONSE_START: Final = frame(HEADERS, END_HEADERS, 0, _RESPONSE)[:5]
-_OK_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK)[:5]
-_in_front: Final = Struct(f">5sI{len(_RESPONSE)}sxHxxIxI").pack
-_behind: Final = Struct(f">5sI{len(_OK)}s").pack
-_MESSAGE_HEAD: Final = Struct(">xI")
+_RESPONSE_BLOCK: Final = encode(RESPONSE)
+_OK_BLOCK: Final = encode(OK)
+_STREAM_ID_OFFSET: Final = 5  # a frame starts with its size, type and flags, which are the same for every call
+_RESPONSE_START: Final = frame(HEADERS, END_HEADERS, 0, _RESPONSE_BLOCK)[:_STREAM_ID_OFFSET]
+_OK_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_BLOCK)[:_STREAM_ID_OFFSET]
+_pack_before_message: Final = Struct(
+    f">5sI{len(_RESPONSE_BLOCK)}s"  # the HEADERS frame: start, stream ID, header block
+    "xHxxI"  # the DATA frame's header: size (three bytes), type and flags (both 0), stream ID
+    "xI"  # the gRPC prefix: compression flag (0), message length
+).pack
+_pack_after_message: Final = Struct(f">5sI{len(_OK_BLOCK)}s").pack  # the HEADERS frame with the trailers
+_MESSAGE_HEAD: Final = Struct(">xI")  # the gRPC prefix alone
 _MESSAGE_HEAD_BYTES: Final = 5
 
 
@@ -55,14 +62,14 @@ def _ignore(stream_id: int) -> None:
 class _Queue:
     """The data of one stream that waits for a flow-control window."""
 
-    __slots__ = ("backlog", "bodies", "is_whole", "offset", "size", "trailers")
+    __slots__ = ("backlog", "bodies", "ends_stream", "offset", "size", "trailers")
 
     def __init__(self, backlog: Backlog) -> None:
         self.backlog = backlog  # the memory in use; a body counts in full until its last byte is sent
         self.bodies: deque[bytes] = deque()
         self.offset = 0  # bytes of the first body that have been sent
-        self.size = 0
-        self.is_whole = False  # the stream ends after the queued data
+        self.size = 0  # bytes that are still to be sent
+        self.ends_stream = False  # the stream ends after the queued data
         self.trailers: Headers = ()
 
     def take(self, size: int, parts: list[bytes | memoryview]) -> None:
@@ -92,11 +99,11 @@ class Outbox:
         self.windows: dict[int, int] = {}  # the send window of every stream that is still open
         self.first_window = FIRST_WINDOW  # the send window of a new stream
         self.ended: list[int] = []  # streams whose last frame has been built; the connection empties this list
-        self.framed_bytes = 0
-        self.queued_bytes = 0
+        self.framed_bytes = 0  # the size of `_frames`, which are ready for the socket
+        self.queued_bytes = 0  # the size of `_queues`, which are not framed yet
         self.owes_table_size = False  # the next header block must confirm the client's new HPACK table size
         self._frames: list[bytes | memoryview] = []
-        self._window = FIRST_WINDOW
+        self._connection_window = FIRST_WINDOW
         self._queues: dict[int, _Queue] = {}  # by stream ID; an empty queue is removed
         self._turns: deque[int] = deque()  # the round-robin order of all queues that are not stalled
         self._stalled: set[int] = set()  # streams blocked by their own window
@@ -107,11 +114,11 @@ class Outbox:
         """Send the complete response of a successful unary gRPC call."""
         size = len(message) + _MESSAGE_HEAD_BYTES
         if self._fits(stream_id, size) and not self.owes_table_size:
-            front = _in_front(_RESPONSE_START, stream_id, _RESPONSE, size, stream_id, len(message))
-            frames = front + message + _behind(_OK_START, stream_id, _OK)
+            front = _pack_before_message(_RESPONSE_START, stream_id, _RESPONSE_BLOCK, size, stream_id, len(message))
+            frames = front + message + _pack_after_message(_OK_START, stream_id, _OK_BLOCK)
             self._frames.append(frames)
             self.framed_bytes += len(frames)
-            self._window -= size
+            self._connection_window -= size
             del self.windows[stream_id]
             self.ended.append(stream_id)
         else:
@@ -120,33 +127,33 @@ class Outbox:
     def answer_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
         """Like `answer`, for a large message. Its parts are never joined, and each is freed when it has been sent."""
         if stream_id in self.windows:
-            self._block(stream_id, _RESPONSE, 0)
-            self._queue(stream_id, _MESSAGE_HEAD.pack(sum([len(part) for part in parts])))
+            self._send_header_block(stream_id, _RESPONSE_BLOCK, NO_FLAGS)
+            self._enqueue(stream_id, _MESSAGE_HEAD.pack(sum([len(part) for part in parts])))
             for part in parts:
-                self._queue(stream_id, part)
+                self._enqueue(stream_id, part)
             self.end(stream_id, OK)
 
     def begin(self, stream_id: int, headers: Headers) -> None:
         if stream_id in self.windows:
-            self._block(stream_id, encode(headers), 0)
+            self._send_header_block(stream_id, encode(headers), NO_FLAGS)
 
     def data(self, stream_id: int, body: bytes) -> None:
         if body and stream_id not in self._queues and self._fits(stream_id, len(body)):
             self._begin_data(stream_id, len(body))
             self._frames.append(body)
         else:
-            self._queue(stream_id, body)
+            self._enqueue(stream_id, body)
 
     def end(self, stream_id: int, headers: Headers = ()) -> None:
         """Finish a stream. `headers` are the trailers, or the whole response if nothing has been sent yet."""
         queue = self._queues.get(stream_id)
         if queue is not None:
-            if not queue.is_whole:
-                queue.is_whole = True
+            if not queue.ends_stream:
+                queue.ends_stream = True
                 queue.trailers = headers
         elif self.drop(stream_id):
             if headers:
-                self._block(stream_id, encode(headers), END_STREAM)
+                self._send_header_block(stream_id, encode(headers), END_STREAM)
             else:
                 self.send(DATA, END_STREAM, stream_id, b"")
             self.ended.append(stream_id)
@@ -183,10 +190,10 @@ class Outbox:
         self.windows.clear()
 
     def widen(self, stream_id: int, size: int) -> None:
-        """Change the window of a stream, or of the connection if `stream_id` is 0. Raises Violation."""
+        """Change the window of a stream or of the connection. `size` may be negative. Raises Violation."""
         window = 0
-        if not stream_id:
-            window = self._window = self._window + size
+        if stream_id == CONNECTION_ID:
+            window = self._connection_window = self._connection_window + size
         elif stream_id in self.windows:
             window = self.windows[stream_id] = self.windows[stream_id] + size
             if stream_id in self._stalled:
@@ -203,16 +210,17 @@ class Outbox:
 
     @property
     def has_more(self) -> bool:
+        """Whether there are frames, or queued data that flow control may let through."""
         if self.framed_bytes > 0:
             return True
-        return len(self._queues) > len(self._stalled) and self._window > 0
+        return len(self._queues) > len(self._stalled) and self._connection_window > 0
 
     def take(self) -> bytes:
         """Return the frames that flow control allows. If there are many, the rest is left for the next call."""
         while self._queues and self._turns:
-            if self._window <= 0 or self.framed_bytes >= FRAMED_BYTES_MAX:
+            if self._connection_window <= 0 or self.framed_bytes >= FRAMED_BYTES_MAX:
                 break
-            self._turn(self._turns.popleft())
+            self._frame_next_part(self._turns.popleft())
         frames = self._frames
         self._frames = []
         self.framed_bytes = 0
@@ -224,12 +232,12 @@ class Outbox:
         """Return whether `size` bytes can be framed immediately without overtaking another stream."""
         if size > PAYLOAD_BYTES_MAX or self.framed_bytes >= FRAMED_BYTES_MAX:
             return False
-        if size > self._window or size > self.windows.get(stream_id, 0):
+        if size > self._connection_window or size > self.windows.get(stream_id, 0):
             return False
         others_are_waiting = self.queued_bytes > 0 and len(self._turns) > 0
         return not others_are_waiting
 
-    def _queue(self, stream_id: int, body: bytes) -> None:
+    def _enqueue(self, stream_id: int, body: bytes) -> None:
         if not body or stream_id not in self.windows:  # the memory budget may just have dropped the stream
             return
 
@@ -237,20 +245,20 @@ class Outbox:
         if queue is None:
             queue = self._queues[stream_id] = _Queue(Backlog(self._budget, partial(self._abort, stream_id)))
             self._turns.append(stream_id)
-        if not queue.is_whole:
+        if not queue.ends_stream:
             queue.bodies.append(body)
             queue.size += len(body)
             self.queued_bytes += len(body)
             queue.backlog.add(len(body))
             self._budget.enforce_ceiling()
 
-    def _turn(self, stream_id: int) -> None:
+    def _frame_next_part(self, stream_id: int) -> None:
         """Frame the next part of a stream's queue."""
         queue = self._queues.get(stream_id)
         if queue is None:
             return
 
-        size = min(queue.size, self.windows[stream_id], self._window, PAYLOAD_BYTES_MAX)
+        size = min(queue.size, self.windows[stream_id], self._connection_window, PAYLOAD_BYTES_MAX)
         if size <= 0:
             self._stalled.add(stream_id)
             return
@@ -262,17 +270,17 @@ class Outbox:
             self._turns.append(stream_id)
             return
         del self._queues[stream_id]
-        if queue.is_whole:
+        if queue.ends_stream:
             self.end(stream_id, queue.trailers)
 
     def _begin_data(self, stream_id: int, size: int) -> None:
         """Add the header of a DATA frame, whose payload must follow."""
-        self._window -= size
+        self._connection_window -= size
         self.windows[stream_id] -= size
-        self._frames.append(HEAD.pack(size << 8 | DATA, 0, stream_id))
+        self._frames.append(HEAD.pack(size << 8 | DATA, NO_FLAGS, stream_id))
         self.framed_bytes += HEAD_BYTES + size
 
-    def _block(self, stream_id: int, block: bytes, flags: int) -> None:
+    def _send_header_block(self, stream_id: int, block: bytes, flags: int) -> None:
         """Send a header block, in several frames if necessary."""
         if self.owes_table_size:
             self.owes_table_size = False
@@ -282,6 +290,6 @@ class Outbox:
         while len(block) > PAYLOAD_BYTES_MAX:
             self.send(kind, flags, stream_id, block[:PAYLOAD_BYTES_MAX])
             kind = CONTINUATION
-            flags = 0
+            flags = NO_FLAGS
             block = block[PAYLOAD_BYTES_MAX:]
         self.send(kind, flags | END_HEADERS, stream_id, block)

@@ -67,9 +67,9 @@ class Listener:
         self.socket = listening
         self._protocol = protocol
         self._callers = callers
-        self._tls: dict[str, Any] = {}
+        self._tls_options: dict[str, Any] = {}
         if tls is not None:
-            self._tls = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds}
+            self._tls_options = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds}
         self._loop = asyncio.get_running_loop()
         self._opening: set[asyncio.Task[None]] = set()
         self._refusals = Refusals(callers.name.lower(), warn)
@@ -79,15 +79,19 @@ class Listener:
 
     def close(self) -> None:
         """Stop accepting connections, and abort unfinished handshakes. Open connections are not affected."""
-        if self.socket.fileno() >= 0:
+        if self._is_open:
             self._loop.remove_reader(self.socket.fileno())
             self.socket.close()
         for task in self._opening:
             # Let the task start before cancelling it. Otherwise, it would have no transport to close its socket.
             self._loop.call_soon(task.cancel)
 
+    @property
+    def _is_open(self) -> bool:
+        return self.socket.fileno() >= 0
+
     def _resume(self) -> None:
-        if self.socket.fileno() >= 0:
+        if self._is_open:
             self._loop.add_reader(self.socket.fileno(), self._accept)
 
     def _accept(self) -> None:
@@ -103,6 +107,7 @@ class Listener:
                 self._refusals.add(error.strerror or str(error))
                 return
 
+            # The kernel assigns the lowest free number, so all descriptors below this one are in use.
             if connection.fileno() >= ceiling:
                 connection.close()
                 self._refusals.add("the remaining file descriptors are reserved")
@@ -119,6 +124,6 @@ class Listener:
             connection.close()
             return
         try:
-            await self._loop.connect_accepted_socket(self._protocol, connection, **self._tls)
+            await self._loop.connect_accepted_socket(self._protocol, connection, **self._tls_options)
         except (OSError, RuntimeError) as error:  # the transport has closed the socket
             log.debug("a connection failed during its handshake", reason=str(error))

@@ -42,20 +42,20 @@ class AsgiStream(ServerStream):
     def __init__(self, app: Any, session: ServerSession, stream_id: int, head: Request) -> None:
         self._session: ServerSession | None = session  # None once the stream is closed
         self._stream_id = stream_id
-        self._is_head = head.by_name.get(b":method") == b"HEAD"
+        self._is_head_method = head.by_name.get(b":method") == b"HEAD"
         self._body: deque[tuple[bytes, bool]] = deque()  # unread chunks, each with whether more will follow
         self._body_bytes = 0
-        self._changed = asyncio.Event()
-        self._drained = asyncio.Event()
-        self._start: Headers | None = None  # the response headers, sent with the first part of the body
-        self._has_begun = False
+        self._changed = asyncio.Event()  # set when a chunk arrives or the stream closes
+        self._drained = asyncio.Event()  # set when the send queue is empty or the stream closes
+        self._response_headers: Headers | None = None  # sent with the first part of the body
+        self._has_response_begun = False
         self._is_ended = False  # the server has finished or reset the stream
 
         shared = session.shared
         shared.calls_open += 1
         self._deadlines = shared.deadlines
-        self._grain = 0
-        self._expect_more()
+        self._grain = 0  # the timer bucket of the request body's timeout
+        self._start_body_timeout()
         self._task = shared.loop.create_task(self._run(app, _scope(session, head)))
 
     # ServerStream
@@ -66,12 +66,13 @@ class AsgiStream(ServerStream):
         self._body.append((data, not is_last))
         self._body_bytes += len(data)
         if not is_last:
-            self._hold()
+            self._count_upload()
         self._changed.set()
 
         self._deadlines.remove(self, self._grain)
-        if not is_last and not self._has_begun:  # after the response has begun, a streaming request has no timeout
-            self._expect_more()
+        # After the response has begun, a streaming request has no timeout.
+        if not is_last and not self._has_response_begun:
+            self._start_body_timeout()
         if self._body_bytes > UNREAD_BYTES_MAX:
             self._reset(Reason.ENHANCE_YOUR_CALM)
 
@@ -96,12 +97,12 @@ class AsgiStream(ServerStream):
     def expire(self) -> None:
         self._reset(Reason.CANCEL)
 
-    def _hold(self) -> None:
+    def _count_upload(self) -> None:
         """Count the unread part of the body against the upload memory budget. The application counts the rest."""
         if self._session is not None:
             self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
-    def _expect_more(self) -> None:
+    def _start_body_timeout(self) -> None:
         if self._session is not None:
             self._grain = self._deadlines.add(self, self._session.shared.loop.time() + REQUEST_SECONDS)
 
@@ -131,7 +132,7 @@ class AsgiStream(ServerStream):
 
         body, more = self._body.popleft()
         self._body_bytes -= len(body)
-        self._hold()
+        self._count_upload()
         return {"type": "http.request", "body": body, "more_body": more}
 
     async def _send(self, message: dict[str, Any]) -> None:
@@ -143,10 +144,10 @@ class AsgiStream(ServerStream):
             from email.utils import formatdate  # cheap, since the application has already imported it
 
             date = formatdate(usegmt=True).encode()
-            self._start = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))
+            self._response_headers = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))
             return
 
-        body = b"" if self._is_head else message.get("body", b"")
+        body = b"" if self._is_head_method else message.get("body", b"")
         self._write(session, body, is_last=not message.get("more_body"))
         session.touch()
         while self._session is not None and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
@@ -157,15 +158,15 @@ class AsgiStream(ServerStream):
     def _write(self, session: ServerSession, body: bytes, *, is_last: bool) -> None:
         outbox = session.outbox
         stream_id = self._stream_id
-        if not self._has_begun:
-            assert self._start is not None, "a body before its head"
-            self._has_begun = True
+        if not self._has_response_begun:
+            assert self._response_headers is not None, "a body before its head"
+            self._has_response_begun = True
             self._deadlines.remove(self, self._grain)
             if is_last and not body:
                 self._is_ended = True
-                outbox.end(stream_id, self._start)
+                outbox.end(stream_id, self._response_headers)
                 return
-            outbox.begin(stream_id, self._start)
+            outbox.begin(stream_id, self._response_headers)
 
         outbox.data(stream_id, body)
         if is_last:
@@ -177,7 +178,7 @@ def _scope(session: ServerSession, head: Request) -> dict[str, Any]:
     by_name = head.by_name
     raw_path, _, query = by_name.get(b":path", b"/").partition(b"?")
     peer = session.transport.get_extra_info("peername") if session.transport is not None else None
-    headers = [(name, value) for name, value in head.headers if name[:1] != b":"]
+    headers = [(name, value) for name, value in head.headers if not name.startswith(b":")]
     if b"host" not in by_name:
         headers.append((b"host", by_name.get(b":authority", b"")))
     return {
@@ -191,7 +192,7 @@ def _scope(session: ServerSession, head: Request) -> dict[str, Any]:
         "query_string": query,
         "root_path": "",
         "headers": headers,
-        "client": peer[:2] if isinstance(peer, tuple) else None,
+        "client": peer[:2] if isinstance(peer, tuple) else None,  # host and port; a Unix socket has neither
         "server": None,
         "state": {},
     }

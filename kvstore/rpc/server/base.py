@@ -19,6 +19,7 @@ DEADLINE_EXCEEDED: Final = KvError(Code.DEADLINE_EXCEEDED, "context deadline exc
 
 
 def text_of(name: str, value: str | bytes | None) -> str:
+    """Return a metadata value, or "" if it is missing or binary. Warn if it is an empty idempotency key."""
     if value == "" and name == IDEMPOTENCY_KEY:
         warn_of_empty_key()
     return value if isinstance(value, str) else ""

@@ -44,7 +44,7 @@ class MethodCounts:
         sent = counts.sent
         if counts.open is not None:
             codes[Code.OK] = max(0, counts.started - codes.total() - counts.open())
-        if self.kind == "unary":
+        if self.kind == "unary":  # each call has one request, and each success has one response
             received = counts.started
             sent = codes[Code.OK]
 
@@ -63,10 +63,12 @@ class Counts:
     ) -> None:
         """With `measured`, the duration of each unary call is also recorded (--metrics=extensive)."""
         self._measured = measured
+        # The server's memory budgets. The JSON gateway and /metrics find them here.
         self.responses = responses or ResponseBudget.unlimited()
         self.uploads = uploads or ResponseBudget.unlimited()
         self.seconds: dict[str, Histogram] = {}  # by path
         self._all: list[MethodCounts] = []
+        # The native server replaces these three functions.
         self.received_bytes: Callable[[], int] = lambda: 0  # returns the bytes received from clients
         self.sent_bytes: Callable[[], int] = lambda: 0  # returns the bytes sent to clients
         self.versions: Callable[[], Counter[tuple[str, str]]] = Counter  # calls, by type and the client's API version
@@ -74,7 +76,7 @@ class Counts:
     def new(self, path: str, kind: str = "unary") -> MethodCounts:
         counts = MethodCounts(path, kind)
         if self._measured and kind == "unary":
-            counts.seconds = self.seconds.setdefault(path, Histogram(0, 0, SECONDS))
+            counts.seconds = self.seconds.setdefault(path, Histogram(first=0, buckets=0, bounds=SECONDS))
         self._all.append(counts)
         return counts
 

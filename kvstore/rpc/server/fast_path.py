@@ -58,7 +58,10 @@ class _FastPathRpc(ServerStream):
 
 @final
 class UnaryCall(_FastPathRpc):
-    """Implements `Call`."""
+    """One unary call. The session sees it as a `ServerStream`, and the service as a `Call`.
+
+    The attribute `request` does not exist until the whole message has arrived.
+    """
 
     __slots__ = ("_cancelled", "_deframer", "_grain", "_half_closed", "_method", "_stream_id", "deadline", "request")
 
@@ -67,10 +70,10 @@ class UnaryCall(_FastPathRpc):
         self._session = session  # None once the call is answered or cancelled
         self._stream_id = stream_id
         self._head = head
-        self._deframer: Deframer | None = None
-        self._half_closed = False
+        self._deframer: Deframer | None = None  # not needed for a small request in one frame
+        self._half_closed = False  # the client has finished sending
         self._cancelled = False
-        self._grain = 0
+        self._grain = 0  # the timer bucket of the call's deadline, or 0 without a deadline
 
         shared = session.shared
         shared.calls_open += 1
@@ -87,9 +90,9 @@ class UnaryCall(_FastPathRpc):
             self.request = data[HEAD_BYTES:]
             self._method.add(self)
         else:
-            self._data(data, is_last)
+            self._receive_in_parts(data, is_last)
 
-    def _data(self, data: bytes, is_last: bool) -> None:
+    def _receive_in_parts(self, data: bytes, is_last: bool) -> None:
         """Receive a request that is large, compressed or split into several frames."""
         session = self._session
         if session is None:
@@ -121,23 +124,23 @@ class UnaryCall(_FastPathRpc):
         elif not hasattr(self, "request"):
             self._reject(NO_MESSAGE)
         else:
-            session.hold(self._stream_id, 0)
+            session.hold(self._stream_id, size=0)  # the upload is complete
             self._method.add(self)
 
     def closed(self) -> None:
         if self._session is not None:
             self._cancelled = True
-            self._count_if_early()
+            self._count_if_incomplete()
             self._method.counts.ended(Code.CANCELLED)
-            self._leave(self._session)
+            self._detach(self._session)
 
     def stop(self, error: KvError) -> None:
         if self._deframer is not None and not self._half_closed:
             self._deframer.discard()
-            self.request = b""
+            self.request = b""  # frees a message whose stream has not ended
         if self._session is not None:
             self._cancelled = True
-            self._count_if_early()
+            self._count_if_incomplete()
             self.fail(error)
 
     def _reject(self, error: KvError) -> None:
@@ -145,7 +148,7 @@ class UnaryCall(_FastPathRpc):
         self._method.counts.started += 1
         self.fail(error)
 
-    def _count_if_early(self) -> None:
+    def _count_if_incomplete(self) -> None:
         """Count a call that fails before its request is complete. Complete requests are counted by `deliver`."""
         if not self._half_closed:
             self._method.counts.started += 1
@@ -179,7 +182,7 @@ class UnaryCall(_FastPathRpc):
             self.fail(RESPONSE_DROPPED)
             return
 
-        self._leave(session)
+        self._detach(session)
         session.outbox.answer(self._stream_id, response)
         session.answered(self._stream_id)
 
@@ -192,7 +195,7 @@ class UnaryCall(_FastPathRpc):
             self.fail(RESPONSE_DROPPED)
             return
 
-        self._leave(session)
+        self._detach(session)
         session.outbox.answer_in_parts(self._stream_id, parts)
         session.answered(self._stream_id)
 
@@ -200,11 +203,12 @@ class UnaryCall(_FastPathRpc):
         session = self._session
         if session is not None:
             self._method.counts.ended(error.code)
-            self._leave(session)
+            self._detach(session)
             session.outbox.end(self._stream_id, (*failure(error), metadata.reason_header(error)))
             session.touch()
 
-    def _leave(self, session: ServerSession) -> None:
+    def _detach(self, session: ServerSession) -> None:
+        """Stop counting the call as in progress, and cancel its deadline. Any later response is ignored."""
         self._session = None
         shared = session.shared
         shared.calls_open -= 1
@@ -220,7 +224,7 @@ class CallsMethod(Method):
     def __init__(self, shared: Shared, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
         self.bytes_max = shared.options.receive_bytes_max
         self.counts = counts
-        counts.open = self._under_way
+        counts.open = self._count_in_progress
         self._shared = shared
         self._handler = handler
         self._gate = gate
@@ -230,6 +234,7 @@ class CallsMethod(Method):
         return UnaryCall(self, session, stream_id, request)
 
     def add(self, call: UnaryCall) -> None:
+        """Add a call to the batch, which is delivered just before this iteration's output is written."""
         if not self._calls:
             self._shared.flusher.first(self._deliver)
         self._calls.append(call)
@@ -239,7 +244,7 @@ class CallsMethod(Method):
         self._calls = []
         deliver(calls, self._handler, self._gate, self.counts)
 
-    def _under_way(self) -> int:
+    def _count_in_progress(self) -> int:
         """Count the calls in progress. Metrics are rarely scraped, so a scan is cheaper than keeping a counter."""
         count = 0
         for session in self._shared.sessions:
@@ -251,14 +256,14 @@ class CallsMethod(Method):
 
 @final
 class FastPathStream(_FastPathRpc):
-    """Implements `Stream`."""
+    """One bidirectional call. The session sees it as a `ServerStream`, and the service as a `Stream`."""
 
     __slots__ = (
         "_counts",
         "_deframer",
         "_grain",
         "_handler",
-        "_has_head",
+        "_has_sent_headers",
         "_is_ended",
         "_rules",
         "_stream_id",
@@ -271,9 +276,9 @@ class FastPathStream(_FastPathRpc):
         self._stream_id = stream_id
         self._head = head
         self._deframer = Deframer(method.bytes_max, head.encoding)
-        self._has_head = False
+        self._has_sent_headers = False
         self._is_ended = False  # the server has sent the status
-        self._grain = 0
+        self._grain = 0  # the timer bucket of the call's deadline, or 0 without a deadline
         if head.timeout != NO_TIMEOUT:
             self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
         self._rules = method.rules
@@ -290,6 +295,7 @@ class FastPathStream(_FastPathRpc):
 
         try:
             messages = self._deframer.feed(data) if data else []
+            # Count an incomplete message against the upload budget, or release one that was counted before.
             if self._deframer.buffered_bytes or session.uploads:
                 session.hold(self._stream_id, self._deframer.memory_bytes)
             if messages:
@@ -357,8 +363,8 @@ class FastPathStream(_FastPathRpc):
         self._counts.sent += len(messages)
         outbox = session.outbox
         stream_id = self._stream_id
-        if not self._has_head:
-            self._has_head = True
+        if not self._has_sent_headers:
+            self._has_sent_headers = True
             outbox.begin(stream_id, RESPONSE)
         if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
             outbox.data(stream_id, frame(messages[0]))
@@ -372,6 +378,7 @@ class FastPathStream(_FastPathRpc):
             self._session.hurry()
 
     def _send_many(self, session: ServerSession, messages: list[bytes]) -> None:
+        """Queue messages, joining the small ones. Reset the stream if its client has left too much unread."""
         outbox = session.outbox
         stream_id = self._stream_id
         parts: list[bytes] = []
@@ -406,8 +413,8 @@ class FastPathStream(_FastPathRpc):
         status: metadata.Headers = OK
         if error is not None:
             status = [*metadata.status_headers(error), metadata.reason_header(error)]
-        if not self._has_head:
-            status = (*RESPONSE, *status)
+        if not self._has_sent_headers:
+            status = (*RESPONSE, *status)  # a trailers-only response
         session.outbox.end(self._stream_id, status)
         session.shared.deadlines.remove(self, self._grain)
         session.touch()

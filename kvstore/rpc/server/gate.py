@@ -1,4 +1,8 @@
-"""Admission checks for each method: availability, rate, fitness, permissions and open streams."""
+"""Admission checks for each method: availability, rate, fitness, permissions and open streams.
+
+A unary call passes, in this order: the audit, the rate limit, the method's availability, the diversion (which sends
+clients away from a member that is unfit to serve them), and the guard (which checks permissions).
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -126,9 +130,13 @@ class Gate:
         return None if diversion is None else diversion.refusal(self.method, caller, request)
 
     def opening(self, factory: StreamHandlerFactory) -> StreamHandlerFactory:
-        """Wrap a stream handler factory in the permission check, the diversion and `Rules.open_stream`."""
+        """Wrap a stream handler factory in the checks of a new stream.
 
-        def counted(stream: Stream) -> StreamHandler:
+        The stream passes `open_checked` (diversion and permissions), `open_audited`, and `open_admitted` (the limit on
+        open streams, and heartbeats).
+        """
+
+        def open_admitted(stream: Stream) -> StreamHandler:
             with ExitStack() as stack:
                 try:
                     stack.enter_context(self.rules.open_stream(self.method, stream))
@@ -140,26 +148,27 @@ class Gate:
                 if stream.text(HEARTBEATS):
                     heartbeats = asyncio.create_task(_send_heartbeats(stream))
                     stack.callback(heartbeats.cancel)
-                return _Counted(factory(stream), stack.pop_all())
+                return _HandlerWithCleanup(factory(stream), stack.pop_all())
 
-        def audited(stream: Stream) -> StreamHandler:
-            return counted(stream) if self.audit is None else self.audit.open(stream, counted)
+        def open_audited(stream: Stream) -> StreamHandler:
+            return open_admitted(stream) if self.audit is None else self.audit.open(stream, open_admitted)
 
-        def open_(stream: Stream) -> StreamHandler:
+        def open_checked(stream: Stream) -> StreamHandler:
             error = self.diverted(stream)
             if error is not None:
                 stream.close(error)
                 return _Refused()
             guard = self.rules.guard
             if guard is not None and guard.is_on:
-                return guard.open(stream, audited)
-            return audited(stream)
+                return guard.open(stream, open_audited)
+            return open_audited(stream)
 
-        return open_
+        return open_checked
 
 
 async def _send_heartbeats(stream: Stream) -> None:
-    heartbeat = b""
+    """Send messages without content, from which a client that has asked for them knows that its stream is alive."""
+    heartbeat = b""  # an empty protobuf message
     seconds = HEARTBEAT_SECONDS
     if stream.text(HEARTBEATS) == FREQUENT:
         heartbeat = FREQUENT_HEARTBEAT
@@ -172,7 +181,7 @@ async def _send_heartbeats(stream: Stream) -> None:
 
 
 @final
-class _Counted:
+class _HandlerWithCleanup:
     """Wraps a stream's handler, and exits the context of `Rules.open_stream` when the stream closes."""
 
     __slots__ = ("_handler", "_stack", "drained", "half_closed", "received")
@@ -208,14 +217,19 @@ class _Refused:
 
 
 def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts, is_inner: bool = False) -> None:
-    """Run calls through the admission checks and the handler. `is_inner` skips rate limit and audit."""
+    """Run calls through the admission checks and the handler.
+
+    `is_inner` marks calls that the member makes while it serves another call. They skip the rate limit and the audit.
+    """
     counts.started += len(calls)
     if gate.audit is not None and not is_inner:
         calls = gate.audit.calls(calls)
 
     limiter = gate.rules.limiter
     if limiter is not None and not is_inner:
-        calls = limiter.admit(gate.method, calls, lambda later: _deliver_admitted(later, handler, gate, counts))
+        calls = limiter.admit(
+            gate.method, calls, lambda held_calls: _deliver_admitted(held_calls, handler, gate, counts)
+        )
         if not calls:
             return
     _deliver_admitted(calls, handler, gate, counts)
@@ -223,7 +237,7 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
 
 def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
     if counts.seconds is not None:
-        answered = _measuring(counts.seconds)
+        answered = _start_measuring(counts.seconds)
         calls = [WatchedCall(call, answered) for call in calls]
     if gate.rules.watched is not None:
         calls = gate.rules.watched(gate.method, calls)
@@ -243,7 +257,8 @@ def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, count
     handle(calls, handler)
 
 
-def _measuring(seconds: Histogram) -> Callable[[KvError | None], None]:
+def _start_measuring(seconds: Histogram) -> Callable[[KvError | None], None]:
+    """Return a callback that records how much time has passed since now."""
     began = seconds.now()
     return lambda _: seconds.observe(seconds.now() - began)
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 else:
     GenericHandler = grpc.GenericRpcHandler  # the class is generic only in the type stubs
 
-STATUS = {Code(status.value[0]): status for status in grpc.StatusCode}
+STATUS = {Code(status.value[0]): status for status in grpc.StatusCode}  # a StatusCode's value is (number, name)
 
 
 async def abort(context: Any, error: KvError, *trailers: tuple[str, str]) -> NoReturn:
@@ -60,6 +60,7 @@ class GeneratedMethod:
         self._implemented = inspect.iscoroutinefunction(self._behaviour) or inspect.isasyncgenfunction(self._behaviour)
 
     def wrapped(self, handler: Any) -> MethodHandler:
+        """Return a handler that takes and returns bytes, to be registered in place of `handler`."""
         if not self._implemented:
             if handler.request_streaming or handler.response_streaming:
                 return grpc.stream_stream_rpc_method_handler(self._unimplemented)
@@ -84,44 +85,44 @@ class GeneratedMethod:
         try:
             if self._gate.audit is not None:
                 event = self._gate.audit.begin(ContextCaller(context), request)
-            await self._check(request, context)
+            await self._admit(request, context)
             message = await self._behaviour(self._parse(request), context)
             response: bytes = self._serialize(message)
         except Exception as error:
-            await self._failed(context, error, event)
+            await self._abort_with(context, error, event)
         except BaseException:
-            self._ended(event, REQUEST_CANCELED)
+            self._record_outcome(event, REQUEST_CANCELED)
             raise
-        self._ended(event, None, response)
+        self._record_outcome(event, error=None, response=response)
         return response
 
     async def _stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         """Serve a method that streams its responses. `request` is one message or a stream of messages."""
         self._counts.started += 1
-        first = b""
+        unary_request = b""  # stays empty for a request stream, which is admitted before its first message
         if isinstance(request, bytes):
             self._counts.received += 1
-            first = request
+            unary_request = request
 
         event = None
         try:
             if self._gate.audit is not None:
-                event = self._gate.audit.begin(ContextCaller(context), first)
-            await self._check(first, context)
+                event = self._gate.audit.begin(ContextCaller(context), unary_request)
+            await self._admit(unary_request, context)
             if event is not None:
                 event.started()
             with self._gate.rules.open_stream(self._path, ContextCaller(context)):
-                parsed = self._parse(request) if isinstance(request, bytes) else self._parsed(request)
+                parsed = self._parse(request) if isinstance(request, bytes) else self._parse_each(request)
                 async with aclosing(self._responses(parsed, context)) as responses:
                     async for response in responses:
                         self._counts.sent += 1
                         yield self._serialize(response)
         except Exception as error:
-            await self._failed(context, error, event)
+            await self._abort_with(context, error, event)
         except BaseException:
-            self._ended(event, REQUEST_CANCELED)
+            self._record_outcome(event, REQUEST_CANCELED)
             raise
-        self._ended(event, None)
+        self._record_outcome(event, error=None)
 
     def _responses(self, request: Any, context: Any) -> AsyncGenerator[Any, None]:
         responses: AsyncGenerator[Any, None] = self._behaviour(request, context)
@@ -138,7 +139,7 @@ class GeneratedMethod:
 
         def close(error: KvError) -> None:
             errors.append(error)
-            wait.reschedule(0)
+            wait.reschedule(0)  # makes the timeout below expire now, which interrupts the wait
 
         async with aclosing(responses):
             while True:
@@ -154,12 +155,12 @@ class GeneratedMethod:
                     raise errors[0].fresh() from None
                 yield response
 
-    def _ended(self, event: AuditEvent | None, error: KvError | None, response: bytes = b"") -> None:
+    def _record_outcome(self, event: AuditEvent | None, error: KvError | None, response: bytes = b"") -> None:
         self._counts.ended(Code.OK if error is None else error.code)
         if event is not None:
             event.end(error, response)
 
-    async def _check(self, request: bytes, context: Any) -> None:
+    async def _admit(self, request: bytes, context: Any) -> None:
         """Check the rate limit, the method's availability and the caller's permissions. Raises KvError."""
         limiter = self._gate.rules.limiter
         if limiter is not None:
@@ -171,7 +172,7 @@ class GeneratedMethod:
         if guard is not None:
             await guard.check(self._path, ContextCaller(context), request)
 
-    async def _parsed(self, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+    async def _parse_each(self, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         async for request in requests:
             self._counts.received += 1
             yield self._parse(request)
@@ -181,16 +182,16 @@ class GeneratedMethod:
         self._counts.ended(Code.UNIMPLEMENTED)
         await abort(context, unimplemented(self._path))
 
-    async def _failed(self, context: Any, error: Exception, event: AuditEvent | None) -> NoReturn:
-        if isinstance(error, grpc.aio.AbortError):
-            self._ended(event, KvError(_code_of(context), ""))
+    async def _abort_with(self, context: Any, error: Exception, event: AuditEvent | None) -> NoReturn:
+        if isinstance(error, grpc.aio.AbortError):  # the servicer has already sent its own status
+            self._record_outcome(event, KvError(_code_of(context), ""))
             raise error
         if isinstance(error, DecodeError):
             error = MALFORMED
         if not isinstance(error, KvError):
             log.error("servicer failed", method=self._path, exc_info=error)
             error = UNEXPECTED
-        self._ended(event, error)
+        self._record_outcome(event, error)
         await abort(context, error)
 
 

@@ -88,6 +88,7 @@ class Unread:
         self._by_peer: Counter[str] = Counter()
 
     def admit(self, response: bytes, peer: str, task: "asyncio.Task[Any]") -> bool:
+        """Count the response until the call's task finishes. Return False if it does not fit into the budget."""
         size = 2 * len(response)  # grpc-core makes a copy
         if not self._budget.admits(size, self._by_peer[peer]):
             return False
@@ -173,7 +174,7 @@ class CallCollector:
         call = GrpcioCall(request, context, future, self._unread)
         self._calls.append(call)
 
-        code = Code.CANCELLED
+        code = Code.CANCELLED  # counted if the wait is cancelled
         try:
             outcome = await future
             code = outcome.code if isinstance(outcome, KvError) else Code.OK
@@ -279,7 +280,7 @@ class GrpcioServer(RpcServer):
                 raise OSError(f"cannot listen on {address}: {error}") from None
             bound_urls.append(bound_url(url, port))
 
-        self._server.add_generic_rpc_handlers((self._unknown,))
+        self._server.add_generic_rpc_handlers((self._unknown,))  # last, because it matches every path
         await self._server.start()
         return bound_urls
 

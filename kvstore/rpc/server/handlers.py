@@ -38,7 +38,7 @@ class HandlerMethod(Method):
         self.bytes_max = bytes_max
         self.path = path
         self.is_stream = handler.request_streaming or handler.response_streaming
-        self.behaviour = behaviour_of(handler)
+        self.behaviour = behaviour_of(handler)  # grpc's term for the function that serves the call
 
     def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
         if self.is_stream:
@@ -61,13 +61,13 @@ class HandlerStream(ServerStream):
         self.taker: Callable[[bytes], bool] | None = None  # see `ServicerContext.offer_to`
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
-        self._messages: deque[bytes] = deque()
+        self._messages: deque[bytes] = deque()  # received, but not yet read by the handler
         self._messages_bytes = 0
-        self._half_closed = False
-        self._reader: asyncio.Future[None] | None = None
-        self._writer: asyncio.Future[None] | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._grain = 0
+        self._half_closed = False  # the client has finished sending
+        self._read_waiter: asyncio.Future[None] | None = None
+        self._write_waiter: asyncio.Future[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # runs the handler; starts after a unary request is complete
+        self._grain = 0  # the timer bucket of the call's deadline, or 0 without a deadline
 
         shared = session.shared
         shared.calls_open += 1
@@ -94,12 +94,13 @@ class HandlerStream(ServerStream):
                 complete_bytes = self._messages_bytes + sum(map(len, messages))
                 self.session.hold(self._stream_id, self._deframer.memory_bytes + complete_bytes)
             elif self._deframer.buffered_bytes or self.session.uploads:
+                # Count an incomplete message as an upload, or release one that was counted before.
                 self.session.hold(self._stream_id, self._deframer.memory_bytes)
 
             may_be_offered = len(messages) == 1 and not is_last
-            if may_be_offered and self._is_taken_at_once(messages[0]):
+            if may_be_offered and self._offer(messages[0]):
                 return
-            self._take(messages)
+            self._enqueue(messages)
         except KvError as error:
             self.stop(error)
             return
@@ -109,16 +110,19 @@ class HandlerStream(ServerStream):
                 self.stop(NO_MESSAGE)
             elif self._task is None:
                 self._start()
-        if self._reader is not None and not self._reader.done():
-            self._reader.set_result(None)
+        if self._read_waiter is not None and not self._read_waiter.done():
+            self._read_waiter.set_result(None)
 
-    def _is_taken_at_once(self, message: bytes) -> bool:
-        """Offer a message to `taker`, but only if the handler is waiting to read, so that messages stay in order."""
-        if self._reader is None or self._reader.done():
+    def _offer(self, message: bytes) -> bool:
+        """Offer a message to `taker`, and return whether it took the message.
+
+        The offer is made only while the handler is waiting to read, so that messages stay in order.
+        """
+        if self._read_waiter is None or self._read_waiter.done():
             return False
         return self.taker is not None and self.taker(message)
 
-    def _take(self, messages: list[bytes]) -> None:
+    def _enqueue(self, messages: list[bytes]) -> None:
         self._messages.extend(messages)
         self._messages_bytes += sum(map(len, messages))
         if len(self._messages) > 1 and not self.method.handler.request_streaming:
@@ -127,13 +131,13 @@ class HandlerStream(ServerStream):
             raise KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is sending faster than the handler reads")
 
     def drained(self) -> None:
-        if self._writer is not None and not self._writer.done():
-            self._writer.set_result(None)
+        if self._write_waiter is not None and not self._write_waiter.done():
+            self._write_waiter.set_result(None)
 
     def closed(self) -> None:
         self.is_gone = True
         if not self.is_ended:
-            self._leave()
+            self._mark_ended()
         if self._task is not None:
             self._task.cancel()
 
@@ -152,8 +156,8 @@ class HandlerStream(ServerStream):
         while not self._messages:
             if self._half_closed or self.is_gone:
                 return EOF
-            self._reader = asyncio.get_running_loop().create_future()
-            await self._reader
+            self._read_waiter = asyncio.get_running_loop().create_future()
+            await self._read_waiter
 
         message = self._messages.popleft()
         self._messages_bytes -= len(message)
@@ -164,9 +168,9 @@ class HandlerStream(ServerStream):
         self._send(message)
         session = self.session
         while not self.is_gone and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
-            self._writer = session.shared.loop.create_future()
+            self._write_waiter = session.shared.loop.create_future()
             session.watch_queue(self._stream_id, self)
-            await self._writer
+            await self._write_waiter
 
     def _send(self, message: Any) -> None:
         serializer = self.method.handler.response_serializer
@@ -192,7 +196,7 @@ class HandlerStream(ServerStream):
         """Send the status. Only the first one counts."""
         if self.is_ended:
             return
-        self._leave()
+        self._mark_ended()
         if self.is_gone:
             return
 
@@ -201,11 +205,13 @@ class HandlerStream(ServerStream):
         if self.has_head:
             status = OK if error is None else tuple(metadata.status_headers(error))
         else:
+            # A trailers-only response has the HTTP headers and the status in one block.
             status = (*RESPONSE, *OK) if error is None else failure(error)
         session.outbox.end(stream_id, (*status, *trailing))
         session.touch()
 
-    def _leave(self) -> None:
+    def _mark_ended(self) -> None:
+        """Release the call's deadline and buffers, and run its done callbacks."""
         self.is_ended = True
         shared = self.session.shared
         shared.calls_open -= 1
@@ -227,7 +233,7 @@ class HandlerStream(ServerStream):
         # blocks the event loop for 20 to 50 ms.
         context = ServicerContext(self)
         try:
-            await self._behave(context)
+            await self._call_handler(context)
             self.finish(context.error(), context.trailing)
         except grpc.aio.AbortError:
             self.finish(context.error(), context.trailing)
@@ -245,7 +251,7 @@ class HandlerStream(ServerStream):
             code = Code.UNKNOWN if status is None else status.code
             self.finish(KvError(code, f"Unexpected {type(error)}: {error}"), context.trailing)
 
-    async def _behave(self, context: "ServicerContext") -> None:
+    async def _call_handler(self, context: "ServicerContext") -> None:
         """Call the handler, and send what it returns or yields."""
         handler = self.method.handler
         request: Any = self._requests() if handler.request_streaming else await self.read()
@@ -340,17 +346,17 @@ class ServicerContext:
     # Messages
 
     async def read(self) -> Any:
-        self._check()
+        self._check_active()
         return await self._stream.read()
 
     async def write(self, message: Any) -> None:
-        self._check()
+        self._check_active()
         await self._stream.write(message)
 
     # Status and metadata
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
-        self._check()
+        self._check_active()
         if self._stream.has_head:
             raise grpc.aio.UsageError("Send initial metadata failed: already sent")
         self._stream.send_head(metadata.encode(initial_metadata))
@@ -368,7 +374,7 @@ class ServicerContext:
         self._details = details
 
     def code(self) -> Any:
-        return 0 if self._code is None else self._code
+        return Code.OK.value if self._code is None else self._code
 
     def details(self) -> str:
         return self._details
@@ -401,14 +407,14 @@ class ServicerContext:
         """Return the status that the handler has set, or None for OK."""
         code = self._code
         if isinstance(code, grpc.StatusCode):
-            code = code.value[0]
-        if code is None or code == 0:
+            code, _name = code.value
+        if code is None or code == Code.OK.value:
             return None
         if isinstance(code, int) and code in Code.__members__.values():
             return KvError(Code(code), self._details)
         return KvError(Code.UNKNOWN, self._details)
 
-    def _check(self) -> None:
+    def _check_active(self) -> None:
         if self._is_aborted:
             raise grpc.aio.AbortError("Locally aborted.")
         if self._stream.is_ended:

@@ -38,16 +38,16 @@ class _Details(grpc.HandlerCallDetails):
 class Server:
     def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS) -> None:
         """Call this on the loop that will run the server."""
-        self.shared = Shared(options, self._method)
+        self.shared = Shared(options, self._find_method)
         self._options = options
         self._callers = callers
         self._loop = self.shared.loop
         self._methods: dict[bytes, Method] = {}  # by path, as registered
         self._resolved: dict[bytes, Method] = {}  # by path; a cache of what the generic handlers returned
-        self._generic: list[Any] = []
-        self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
+        self._generic_handlers: list[Any] = []
+        self._sockets: list[tuple[socket.socket, ServerTls | None]] = []  # bound, and not owned by a Listener
         self._listeners: list[Listener] = []
-        self._relays: Relays | None = None  # if set, the relays accept the connections
+        self._relays: Relays | None = None  # optional child processes that accept the connections and handle TLS
         self._tls: dict[ServerTls, LiveTls] = {}
         self._reloading: list[asyncio.Task[NoReturn]] = []
         self._poll_timer: asyncio.TimerHandle | None = None
@@ -56,7 +56,8 @@ class Server:
     # grpc.aio.Server
 
     def add_generic_rpc_handlers(self, handlers: Sequence[Any]) -> None:
-        self._generic += handlers
+        """Add handlers that are asked for each new path, and drop those from `add_registered_method_handlers`."""
+        self._generic_handlers += handlers
         self._methods = {
             path: method for path, method in self._methods.items() if not isinstance(method, HandlerMethod)
         }
@@ -77,18 +78,20 @@ class Server:
         return self.add_port(address, credentials)
 
     async def start(self) -> None:
-        seconds = self._options.handshake_timeout_ms / 1000
+        handshake_timeout = self._options.handshake_timeout_ms / 1000
         ports = []
         for listening, tls in self._sockets:
-            admission = None if tls is None else self._live(tls).admission
+            admission = None if tls is None else self._live_tls_for(tls).admission
             ports.append(Port(listening, tls, partial(Acceptor, self.shared, admission)))
 
         if self._options.relays:
-            self._relays = Relays(self._options.relays, ports, BACKLOG, seconds)
+            self._relays = Relays(self._options.relays, ports, BACKLOG, handshake_timeout)
         else:
             for listening, tls, protocol in ports:
-                live = None if tls is None else self._live(tls)
-                listener = Listener(listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=seconds)
+                live = None if tls is None else self._live_tls_for(tls)
+                listener = Listener(
+                    listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=handshake_timeout
+                )
                 self._listeners.append(listener)
             self._sockets.clear()
 
@@ -158,29 +161,31 @@ class Server:
             listening.close()
         self._sockets.clear()
 
-    def _method(self, path: bytes) -> Method:
+    def _find_method(self, path: bytes) -> Method:
         return self._methods.get(path) or self._resolved.get(path) or self._resolve(path)
 
     def _resolve(self, path: bytes) -> Method:
         text = path.decode("latin-1")
-        for generic in self._generic:
-            handler = generic.service(_Details(text))
-            if handler is not None:
-                break
-        else:
-            handler = grpc.stream_stream_rpc_method_handler(_not_found)
-
-        method = HandlerMethod(handler, self._options.receive_bytes_max, text)
+        method = HandlerMethod(self._handler_for(text), self._options.receive_bytes_max, text)
         if len(self._resolved) < PATHS_MAX:
             self._resolved[path] = method
         return method
 
-    def _live(self, tls: ServerTls) -> LiveTls:
+    def _handler_for(self, path: str) -> Any:
+        for generic in self._generic_handlers:
+            handler = generic.service(_Details(path))
+            if handler is not None:
+                return handler
+        return grpc.stream_stream_rpc_method_handler(_not_found)
+
+    def _live_tls_for(self, tls: ServerTls) -> LiveTls:
+        """Load the TLS files on first use. Ports with the same settings share the result."""
         if tls not in self._tls:
             self._tls[tls] = LiveTls(tls)
         return self._tls[tls]
 
     def _poll(self) -> None:
+        """Periodically close the connections whose clients are unreachable."""
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         now = self._loop.time()
         for session in list(self.shared.sessions):

@@ -44,16 +44,16 @@ class Origin:
     is_inner: bool = False
 
 
-class _Clock:
+class _Deadline:
     """Tracks the caller's remaining time."""
 
     def __init__(self, origin: Origin) -> None:
         self._loop = asyncio.get_running_loop()
-        self._end = None if origin.seconds is None else self._loop.time() + origin.seconds
+        self._expires_at = None if origin.seconds is None else self._loop.time() + origin.seconds
 
     @property
     def remaining(self) -> float | None:
-        return None if self._end is None else max(0.0, self._end - self._loop.time())
+        return None if self._expires_at is None else max(0.0, self._expires_at - self._loop.time())
 
 
 class _FromOrigin(Rpc):
@@ -80,12 +80,12 @@ class LocalCall(_FromOrigin, Call):
     def __init__(self, request: bytes, origin: Origin) -> None:
         super().__init__(origin)
         self.request = request
-        self._clock = _Clock(origin)
+        self._deadline = _Deadline(origin)
         self.answer: asyncio.Future[bytes | KvError] = asyncio.get_running_loop().create_future()
 
     @property
     def time_remaining(self) -> float | None:
-        return self._clock.remaining
+        return self._deadline.remaining
 
     @property
     def cancelled(self) -> bool:
@@ -112,8 +112,8 @@ class LocalStream(_FromOrigin, Stream):
         self._counts = counts
         self._queue: deque[bytes] = deque()
         self._budget = budget
-        self._backlog = Backlog(budget, self._abort)
-        self._changed = asyncio.Event()
+        self._backlog = Backlog(budget, self._abort)  # counts the queue against the memory budget
+        self._changed = asyncio.Event()  # set when a message is queued or the stream closes
         self._is_ended = False
         self._error: KvError | None = None
         self._handler = factory(self)
@@ -134,7 +134,7 @@ class LocalStream(_FromOrigin, Stream):
         """Drop the queued messages and fail the stream."""
         self._queue.clear()
         self.close()
-        self._error = STREAM_DROPPED
+        self._error = STREAM_DROPPED  # replaces the status even if the stream was already closed
 
     def close(self, error: KvError | None = None) -> None:
         if not self._is_ended:
@@ -143,7 +143,10 @@ class LocalStream(_FromOrigin, Stream):
             self._changed.set()
 
     async def answers(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """Yield the responses. Each counts towards `queued_bytes` until the caller requests the next response."""
+        """Pass the requests to the handler, and yield its responses. Raises the error that closes the stream.
+
+        A response counts towards `queued_bytes` until the caller asks for the next one.
+        """
         reading = asyncio.create_task(self._read(requests))
         try:
             while True:
@@ -196,7 +199,7 @@ class LocalContext:
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
-        self._clock = _Clock(origin)
+        self._deadline = _Deadline(origin)
 
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         return tuple(self._origin.metadata.items())
@@ -209,10 +212,11 @@ class LocalContext:
         return {"x509_common_name": [name.encode()]} if name else {}
 
     def time_remaining(self) -> float | None:
-        return self._clock.remaining
+        return self._deadline.remaining
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
-        raise KvError(Code(code.value[0]), details)
+        number, _name = code.value
+        raise KvError(Code(number), details)
 
 
 class _Method:
@@ -241,7 +245,7 @@ class LocalCalls(_Method):
     async def call(self, request: bytes, origin: Origin) -> bytes:
         call = LocalCall(request, origin)
         deliver([call], self._handler, self._gate, self.counts, origin.is_inner)
-        code = Code.CANCELLED
+        code = Code.CANCELLED  # counted if the wait is cancelled
         try:
             outcome = await call.answer
             code = outcome.code if isinstance(outcome, KvError) else Code.OK
@@ -345,10 +349,10 @@ class LocalMethods:
     async def stream(self, path: str, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
         """Call a streaming method. To stop early, close the generator (contextlib.aclosing). Raises KvError."""
         async with aclosing(self._method(path).stream(requests, origin)) as responses:
-            clock = _Clock(origin)
+            deadline = _Deadline(origin)
             while True:
                 try:
-                    async with asyncio.timeout(clock.remaining):
+                    async with asyncio.timeout(deadline.remaining):
                         response = await anext(responses, None)
                 except TimeoutError:
                     raise DEADLINE_EXCEEDED.fresh() from None

@@ -28,7 +28,7 @@ DELAYED_MAX: Final = 2_000  # maximum number of delayed refusals per client
 # Maximum number of delayed refusals across all clients. They count towards the server's limit on calls in progress.
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
-FLOOD_SECONDS: Final = 2.0  # a client stops counting as flooding after this long without a delayed refusal
+FLOOD_SECONDS: Final = 2.0  # stage 3 ends after the client has stayed within PROMPT_REFUSALS for this long
 # Maximum time to hold an admitted call from a flooding client, so that it can be batched with another client's call.
 HOLD_SECONDS: Final = 0.1
 HELD_MAX: Final = 16  # maximum calls held per method; more would slow down the call that they are batched with
@@ -69,7 +69,7 @@ class _Bucket:
     __slots__ = ("refilled_at", "tokens")
 
     def __init__(self) -> None:
-        self.tokens = math.inf
+        self.tokens = math.inf  # starts full; `take` caps it at the capacity
         self.refilled_at = 0.0
 
     def take(self, count: int, per_second: int, now: float) -> bool:
@@ -83,15 +83,15 @@ class _Bucket:
 
 @final
 class _Client:
-    __slots__ = ("calls", "delayed", "floods_until", "messages", "refusals", "retry_at")
+    __slots__ = ("calls", "delayed", "messages", "refusals", "retry_at", "slow_reading_until")
 
     def __init__(self) -> None:
         self.calls = _Bucket()
         self.messages = _Bucket()
-        self.refusals = _Bucket()
-        self.delayed = 0
+        self.refusals = _Bucket()  # limits the refusals that are sent without a delay
+        self.delayed = 0  # refusals that are waiting to be sent
         self.retry_at = 0.0  # the earliest retry time that the next refusal may suggest
-        self.floods_until = 0.0
+        self.slow_reading_until = 0.0
 
     @property
     def last_active(self) -> float:
@@ -107,10 +107,12 @@ class _Client:
     def error(self, limit: Limit, now: float) -> KvError:
         """Return a rate limit error. Retry times are staggered, so that the retries do not all arrive at once."""
         next_token = self.calls.refilled_at + (1 - self.calls.tokens) / limit.per_second
-        retry_at = min(max(self.retry_at, next_token, now), now + RETRY_SECONDS_MAX)
+        earliest = max(self.retry_at, next_token, now)
+        retry_at = min(earliest, now + RETRY_SECONDS_MAX)
         self.retry_at = retry_at + 1 / limit.per_second
         reason = f"{limit.client} may make {limit.per_second} requests a second"
-        return rate_limited(reason, max(1, round(1000 * (retry_at - now))))
+        retry_ms = max(1, round(1000 * (retry_at - now)))
+        return rate_limited(reason, retry_ms)
 
 
 class _HeldCalls(NamedTuple):
@@ -127,8 +129,8 @@ class RateLimiter:
         self._policy = policy
         self._now = now
         self._clients: dict[str, _Client] = {}
-        self._prune_at = _CLIENTS_MIN
-        self._delayed = 0
+        self._prune_threshold = _CLIENTS_MIN
+        self._delayed = 0  # the delayed refusals of all clients
         self._phase = 0.0  # where the last delay lies between the shortest (0) and the longest (1)
         self._held: dict[str, _HeldCalls] = {}  # by method
 
@@ -142,9 +144,9 @@ class RateLimiter:
                 continue
 
             client = self._client(limit)
-            seconds = call.time_remaining
-            can_wait = seconds is None or seconds > 2 * HOLD_SECONDS
-            if not self._admits(client, limit, call, seconds, call.fail):
+            seconds_left = call.time_remaining
+            can_wait = seconds_left is None or seconds_left > 2 * HOLD_SECONDS
+            if not self._admit_or_refuse(client, limit, call, seconds_left, call.fail):
                 call.request = b""  # frees the request, which may be large
             elif can_wait and client.is_flooding(limit):
                 self._hold(method, call, proceed)
@@ -158,12 +160,12 @@ class RateLimiter:
         return admitted
 
     def _hold(self, method: str, call: Call, proceed: CallHandler) -> None:
-        def give_up() -> None:
+        def release_alone() -> None:
             if calls := self._release(method):
                 proceed(calls)
 
         if method not in self._held:
-            timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, give_up)
+            timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, release_alone)
             self._held[method] = _HeldCalls([], timer)
         self._held[method].calls.append(call)
 
@@ -177,8 +179,8 @@ class RateLimiter:
         limit = self._policy.of_calls(method, sender)
         if limit is None:
             return
-        refusal: asyncio.Queue[KvError] = asyncio.Queue()
-        if not self._admits(self._client(limit), limit, sender, time_remaining, refusal.put_nowait):
+        refusal: asyncio.Queue[KvError] = asyncio.Queue()  # receives the error, possibly after a delay
+        if not self._admit_or_refuse(self._client(limit), limit, sender, time_remaining, refusal.put_nowait):
             raise await refusal.get()
 
     def received(self, sender: Sender, messages: int) -> None:
@@ -190,7 +192,7 @@ class RateLimiter:
         if not bucket.take(messages, limit.per_second, self._now()):
             sender.slow_down()
 
-    def _admits(
+    def _admit_or_refuse(
         self,
         client: _Client,
         limit: Limit,
@@ -205,7 +207,7 @@ class RateLimiter:
 
         self._policy.refused(sender)
         is_prompt = client.refusals.take(1, PROMPT_REFUSALS, now)
-        delay = 0.0 if is_prompt else self._delay(client, sender, now)
+        delay = 0.0 if is_prompt else self._choose_delay(client, sender, now)
         if time_remaining is not None:
             # Refuse before the deadline, since a timeout would not tell the client that the call had no effect.
             delay = min(delay, time_remaining / 2)
@@ -217,11 +219,15 @@ class RateLimiter:
             refuse(client.error(limit, now))
         return False
 
-    def _delay(self, client: _Client, sender: Sender, now: float) -> float:
-        """Return how long to delay a refusal. Delays vary, so that a burst of calls is not retried all at once."""
+    def _choose_delay(self, client: _Client, sender: Sender, now: float) -> float:
+        """Return how long to delay a refusal. If too many are delayed already, slow the connection and return 0.
+
+        Delays vary between half of DELAY_SECONDS_MAX and all of it, so that a burst of calls is not retried all at
+        once.
+        """
         is_full = client.delayed >= DELAYED_MAX or self._delayed >= ALL_DELAYED_MAX
-        if is_full or now < client.floods_until:
-            client.floods_until = now + FLOOD_SECONDS
+        if is_full or now < client.slow_reading_until:
+            client.slow_reading_until = now + FLOOD_SECONDS
             sender.slow_down()
         self._phase = (self._phase + _GOLDEN_RATIO) % 1
         return 0.0 if is_full else DELAY_SECONDS_MAX * (1 + self._phase) / 2
@@ -234,7 +240,7 @@ class RateLimiter:
     def _client(self, limit: Limit) -> _Client:
         client = self._clients.get(limit.client)
         if client is None:
-            if len(self._clients) >= self._prune_at:
+            if len(self._clients) >= self._prune_threshold:
                 self._prune()
             client = self._clients[limit.client] = _Client()
         return client
@@ -243,4 +249,4 @@ class RateLimiter:
         """Forget idle clients, whose buckets are full again."""
         cutoff = self._now() - FLOOD_SECONDS
         self._clients = {name: client for name, client in self._clients.items() if client.last_active > cutoff}
-        self._prune_at = max(_CLIENTS_MIN, 2 * len(self._clients))
+        self._prune_threshold = max(_CLIENTS_MIN, 2 * len(self._clients))

@@ -3,6 +3,8 @@
 on_request -> Shared.method(path) -> method.open(...) -> a ServerStream in `streams`
 on_data    -> stream.data(...)
 on close   -> stream.closed()       exactly once for every stream
+
+Output is queued in `outbox`, and `touch` schedules a flush, which writes it at the end of the event loop iteration.
 """
 
 import asyncio
@@ -29,7 +31,7 @@ from kvstore.rpc.wire.metadata import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
 FLUSH_BYTES_MAX: Final = 1 << 20  # maximum bytes per flush, so that a fast reader cannot monopolize the event loop
-UNKNOWN: Final = "unknown"
+UNKNOWN: Final = "unknown"  # the metrics label for a missing or implausible API version
 VERSIONS_MAX: Final = 100  # maximum number of distinct API versions counted, since clients may send anything
 PING_STRIKES_MAX: Final = 2  # number of consecutive early pings tolerated, as in gRPC's servers
 PONG_BYTES: Final = 17  # the size of a ping acknowledgement
@@ -41,9 +43,10 @@ STREAM_BYTES: Final = 4096  # approximate memory per stream, held until it close
 QUEUE_CHECK_CALLS: Final = 64  # number of calls between checks of a connection's unread responses
 
 
-_VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)
-_TOO_MANY: Final = KvError(Code.UNAVAILABLE, "grpc: too many concurrent calls on this server")
-_UNREAD: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses")
+_VERSION: Final = re.compile(r"\d{1,4}(\.\d{1,4}){1,2}[-+.\w]{0,20}", re.ASCII)  # such as 3.5 or 3.6.0-rc.1
+_DRAIN_PING: Final = b"drained\0"  # the payload of the ping between the two GOAWAYs
+_TOO_MANY_CALLS: Final = KvError(Code.UNAVAILABLE, "grpc: too many concurrent calls on this server")
+_NOT_READING: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses")
 
 
 class ServerStream(ABC):
@@ -93,7 +96,7 @@ class Shared:
         self.asgi: Method | None = None  # serves non-gRPC requests over TLS
         self.calls_open = 0  # calls in progress
         self.calls_max = options.pending_calls_max
-        self.sessions: dict[ServerSession, None] = {}
+        self.sessions: dict[ServerSession, None] = {}  # an ordered set
         self.accepted: set[asyncio.Transport] = set()  # connections that may still turn out to be HTTP/1.1
         self.is_stopping = False
         self._versions: Counter[tuple[str, str]] = Counter()  # the call counts of closed sessions
@@ -141,16 +144,17 @@ class ServerSession(Session):
         self.uploads: dict[int, Backlog] = {}  # by stream ID, for the streams that hold an incomplete request
         self.unanswered = 0  # fast-path unary calls in progress
         self.streams_begun = 0  # the number of streaming calls that have begun on this connection
-        self._waiting: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
-        # The headers of the previous call, with the method and Request derived from them.
-        self._last: Head | None = None
+        self._awaiting_drain: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
+        # The headers of the previous call, with the method and Request derived from them. They are a cache: a client
+        # mostly repeats its headers, and the decoder then returns the same Head object.
+        self._last_head: Head | None = None
         self._method: Method
-        self._head: Request
+        self._request: Request
         self._common_name: str | None = None
-        self._calls = 0
+        self._calls_begun = 0
         self._strikes = 0  # consecutive pings that came too early
-        self._pinged = 0.0  # when the last ping arrived
-        self._pings = 0
+        self._pinged_at = 0.0  # when the last ping arrived
+        self._pings = 0  # pings received on this connection
         self._probe_grain = 0  # the timer bucket of the delayed probe acknowledgement, or 0
         self._useful_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
         self._liveness = TcpLiveness()
@@ -171,7 +175,7 @@ class ServerSession(Session):
         except Violation as violation:
             self.connection.go_away(violation.reason, str(violation))
             self.flush()
-            if self.is_paused:
+            if self.is_paused:  # the socket is full, and `close` would wait for the client to read
                 self.abort(str(violation))
             else:
                 self.close(str(violation))
@@ -183,6 +187,7 @@ class ServerSession(Session):
             self.touch()
 
     def send_all(self) -> None:
+        """Write what the socket accepts, and then notify the streams that have closed or whose queues are empty."""
         connection = self.connection
         outbox = self.outbox
         if outbox.queued_bytes:
@@ -201,14 +206,14 @@ class ServerSession(Session):
         if outbox.queued_bytes:
             # Enforce the limit on unread responses. Checking it when a call arrives is not enough, because calls that
             # were already admitted may exceed it later.
-            self._is_unread(self.shared.options.connection_queue_bytes_max)
+            self._enforce_unread_limit(self.shared.options.connection_queue_bytes_max)
 
-        if self._waiting:
-            waiting = self._waiting
-            self._waiting = {}
+        if self._awaiting_drain:
+            waiting = self._awaiting_drain
+            self._awaiting_drain = {}
             for stream_id, stream in waiting.items():
                 if outbox.queued(stream_id):
-                    self._waiting[stream_id] = stream
+                    self._awaiting_drain[stream_id] = stream
                 elif stream_id in self.streams:
                     stream.drained()
         if connection.is_over:
@@ -222,10 +227,10 @@ class ServerSession(Session):
         self.connection.closed = []
         if self.uploads:
             for stream_id in closed:
-                self.hold(stream_id, 0)
+                self.hold(stream_id, size=0)
         for stream_id in closed:
-            if self._waiting:
-                self._waiting.pop(stream_id, None)
+            if self._awaiting_drain:
+                self._awaiting_drain.pop(stream_id, None)
             stream = self.streams.get(stream_id)
             if stream is not None:
                 del self.streams[stream_id]
@@ -237,30 +242,31 @@ class ServerSession(Session):
 
     def on_request(self, stream_id: int, head: Head) -> None:
         refused: Headers | None = None
-        if head is not self._last:
-            refused = self._read_head(head)
+        if head is not self._last_head:
+            refused = self._route(head)
         if refused is None:
-            refused = self._overload()
+            refused = self._admit_call()
         if refused is not None:
             self.outbox.end(stream_id, refused)
             return
 
-        stream = self._method.open(self, stream_id, self._head)
+        stream = self._method.open(self, stream_id, self._request)
         if stream is not None:
             self.streams[stream_id] = stream
 
-    def _read_head(self, head: Head) -> Headers | None:
-        """Set `_method` and `_head` from the request headers, or return the response that refuses the request."""
+    def _route(self, head: Head) -> Headers | None:
+        """Set `_method` and `_request` from the request headers, or return the response that refuses the request."""
         fields = head.fields
         asgi = self.shared.asgi
-        last = self._last
-        self._last = None
-        if last is None or last.fields is not fields:
+        last_head = self._last_head
+        self._last_head = None  # only a valid gRPC request is cached
+        # If only the timeout or the idempotency key differs, the previous validation and method still hold.
+        if last_head is None or last_head.fields is not fields:
             if asgi is not None and not is_grpc(fields) and self.is_tls:
                 self._method = asgi
-                self._head = Request(fields, None, head.key)
+                self._request = Request(fields, timeout=None, key=head.key)
                 if fields.size > self.shared.options.metadata_bytes_max:
-                    return ((b":status", b"431"),)
+                    return ((b":status", b"431"),)  # Request Header Fields Too Large
                 return None
             refused = refusal(fields, self.shared.options.metadata_bytes_max)
             if refused is not None:
@@ -268,10 +274,10 @@ class ServerSession(Session):
             self._method = self.shared.method(fields.by_name[b":path"])
 
         try:
-            self._head = Request(fields, head.timeout, head.key)
+            self._request = Request(fields, head.timeout, head.key)
         except KvError as error:
             return failure(error)
-        self._last = head
+        self._last_head = head
         return None
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
@@ -294,14 +300,14 @@ class ServerSession(Session):
         # Count the bytes sent, excluding ping acknowledgements. An unsent acknowledgement makes the result too low,
         # which is harmless.
         useful_bytes = self.sent_bytes - PONG_BYTES * self._pings
-        is_early = now - self._pinged < self.shared.options.ping_interval_min_ms / 1000
+        is_early = now - self._pinged_at < self.shared.options.ping_interval_min_ms / 1000
         if useful_bytes > self._useful_bytes or not is_early:
             self._strikes = 0
         else:
             self._strikes += 1
         self._useful_bytes = max(useful_bytes, self._useful_bytes)
         self._pings += 1
-        self._pinged = now
+        self._pinged_at = now
         if self._strikes > PING_STRIKES_MAX:
             raise Violation("too_many_pings", Reason.ENHANCE_YOUR_CALM)
 
@@ -320,19 +326,19 @@ class ServerSession(Session):
 
     # Refusals
 
-    def _overload(self) -> Headers | None:
+    def _admit_call(self) -> Headers | None:
         """Count a new call, and return the response that refuses it if the server or the connection is overloaded."""
         shared = self.shared
         if shared.calls_open >= shared.calls_max:
-            return failure(_TOO_MANY)
-        self._calls += 1
-        is_due = self._calls % QUEUE_CHECK_CALLS == 0 or self.is_paused
-        if is_due and self._is_unread(shared.options.connection_queue_bytes_max):
-            return failure(_UNREAD)
+            return failure(_TOO_MANY_CALLS)
+        self._calls_begun += 1
+        is_check_due = self._calls_begun % QUEUE_CHECK_CALLS == 0 or self.is_paused
+        if is_check_due and self._enforce_unread_limit(shared.options.connection_queue_bytes_max):
+            return failure(_NOT_READING)
         return None
 
-    def _is_unread(self, bytes_max: int) -> bool:
-        """Return whether more than `bytes_max` is queued for the client. Close the connection at twice that size.
+    def _enforce_unread_limit(self, bytes_max: int) -> bool:
+        """Close the connection if twice `bytes_max` is queued for the client. Return whether `bytes_max` is exceeded.
 
         There is no time limit. As in etcd, a client may pause its reads for as long as the member can spare the memory.
         """
@@ -376,13 +382,16 @@ class ServerSession(Session):
             self._slow.slow_down()
 
     def answered(self, stream_id: int) -> None:
-        """Called when the response of a fast-path unary call is in the outbox."""
+        """Called when the response of a fast-path unary call is in the outbox.
+
+        If the connection has no other such call, there is nothing to batch the response with, so it is written at once.
+        """
         if not self.unanswered:
             self.hurry()
             closed = self.connection.closed
             is_only_closed_stream = len(closed) == 1 and closed[0] == stream_id
             if is_only_closed_stream and not self.outbox.has_more:
-                needs_flush = self._waiting or self.connection.is_over
+                needs_flush = self._awaiting_drain or self.connection.is_over
                 if not needs_flush:
                     self._close_streams()  # a flush would only close this stream, so do that directly
                     return
@@ -400,7 +409,10 @@ class ServerSession(Session):
                 self._loop.call_soon(self.abort, str(error))
 
     def hold(self, stream_id: int, size: int) -> None:
-        """Count a stream's incomplete request against the upload memory budget. This may fail other streams."""
+        """Set how many bytes of a stream's incomplete request count against the upload memory budget.
+
+        A size of 0 releases them. To make room, the budget may fail other streams.
+        """
         upload = self.uploads.get(stream_id)
         if size and not self.is_closed:
             if upload is None:
@@ -417,7 +429,7 @@ class ServerSession(Session):
 
     def watch_queue(self, stream_id: int, stream: ServerStream) -> None:
         """Call `stream.drained` once nothing is queued on it."""
-        self._waiting[stream_id] = stream
+        self._awaiting_drain[stream_id] = stream
 
     # Shutdown
 
@@ -427,7 +439,7 @@ class ServerSession(Session):
             return
         self._is_draining = True
         self.connection.give_notice()
-        self.ping(b"drained\0")
+        self.ping(_DRAIN_PING)
         self.touch()
 
     def poll(self, now: float) -> None:
@@ -445,11 +457,11 @@ class ServerSession(Session):
 
     def add_versions(self, total: Counter[tuple[str, str]]) -> None:
         """Add this connection's call counts to `total`, attributing all to the API version of its latest call."""
-        if not self._calls:
+        if not self._calls_begun:
             return
-        reported = self._head.by_name.get(API_VERSION, b"").decode("latin-1")
+        reported = self._request.by_name.get(API_VERSION, b"").decode("latin-1")
         version = reported if _VERSION.fullmatch(reported) else UNKNOWN
-        for kind, calls in (("unary", self._calls - self.streams_begun), ("stream", self.streams_begun)):
+        for kind, calls in (("unary", self._calls_begun - self.streams_begun), ("stream", self.streams_begun)):
             is_kept = (kind, version) in total or len(total) < VERSIONS_MAX
             total[kind, version if is_kept else UNKNOWN] += calls
 
@@ -457,9 +469,9 @@ class ServerSession(Session):
         self.shared.forget(self)
         streams = self.streams
         self.streams = {}
-        self._waiting.clear()
+        self._awaiting_drain.clear()
         for stream_id in list(self.uploads):
-            self.hold(stream_id, 0)
+            self.hold(stream_id, size=0)
         self.connection.discard()
         for stream in streams.values():
             stream.closed()

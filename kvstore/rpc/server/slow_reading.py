@@ -14,7 +14,7 @@ from typing import Final, final
 SLOW_SECONDS: Final = 2.0  # reading returns to normal this long after the last call of `slow_down`
 # Time spent parsing requests in each turn. Refusing the parsed calls afterwards takes about twice as long.
 TURN_SECONDS: Final = 0.0001
-REST_SECONDS: Final = 0.004
+REST_SECONDS: Final = 0.004  # the pause between two turns
 PIECE_BYTES: Final = 512  # about ten small requests
 
 
@@ -33,7 +33,7 @@ class Turns:
 
     def _turn(self) -> None:
         if self._waiting[0].read_some():
-            self._waiting.rotate(-1)
+            self._waiting.rotate(-1)  # moves the reader to the back
         else:
             self._waiting.popleft()
         if self._waiting:
@@ -50,17 +50,17 @@ class SlowReader:
         self._transport = transport
         self._receive = receive
         self._unread = bytearray()
-        self._until = 0.0
-        self._has_turn = False
+        self._slow_until = 0.0
+        self._has_turn = False  # `read_some` is passing data to `receive`, which must not be deferred again
 
     def slow_down(self) -> None:
-        self._until = self._turns.loop.time() + SLOW_SECONDS
+        self._slow_until = self._turns.loop.time() + SLOW_SECONDS
 
     def defers(self, data: bytes) -> bool:
         """Buffer the data and return True if reading is throttled. Buffered data is passed to `receive` later."""
         if self._has_turn or not data:
             return False
-        if not self._unread and self._turns.loop.time() >= self._until:
+        if not self._unread and self._turns.loop.time() >= self._slow_until:
             return False
 
         if not self._unread:
@@ -71,14 +71,14 @@ class SlowReader:
 
     def read_some(self) -> bool:
         """Process data for one turn. Returns whether there is more."""
-        end = time.perf_counter() + TURN_SECONDS
+        turn_end = time.perf_counter() + TURN_SECONDS
         self._has_turn = True
         try:
             while self._unread and not self._transport.is_closing():
                 piece = bytes(self._unread[:PIECE_BYTES])
                 del self._unread[:PIECE_BYTES]
                 self._receive(piece)
-                if self._unread and time.perf_counter() >= end:
+                if self._unread and time.perf_counter() >= turn_end:
                     return True
         except Exception as error:  # report and abort, as the event loop would, so that other connections go on
             self._turns.loop.call_exception_handler({"message": "could not process a request", "exception": error})

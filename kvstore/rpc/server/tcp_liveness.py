@@ -26,10 +26,14 @@ class TcpLiveness:
         self._unanswered_since: float | None = None
 
     def heard(self) -> None:
+        """Note that data has arrived, which proves that the other machine is reachable."""
         self._unanswered_since = None
 
     def is_unreachable(self, transport: asyncio.BaseTransport, now: float) -> bool:
-        """Return whether the other machine is unreachable. Call this at least every POLL_SECONDS."""
+        """Query the kernel, update `is_owed`, and return whether the other machine is unreachable.
+
+        Call this at least every POLL_SECONDS.
+        """
         retransmits, probes, backoff, unacknowledged = _tcp_info(transport)
         self.is_owed = bool(unacknowledged or backoff)
 

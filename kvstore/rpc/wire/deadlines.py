@@ -22,15 +22,15 @@ class Deadlines:
         self._loop = loop
         self._buckets: dict[int, dict[Expiring, None]] = {}  # by bucket number (loop time / GRAIN_SECONDS)
         self._timer: asyncio.TimerHandle | None = None
-        self._next = 0  # the number of the bucket that the timer waits for
+        self._timer_grain = 0  # the number of the bucket that the timer waits for
 
-    def add(self, call: Expiring, when: float) -> int:
+    def add(self, call: Expiring, deadline: float) -> int:
         """Add a deadline on the loop's clock. Return its bucket number, which `remove` needs and which is never 0."""
-        grain = int(min(when, _NEVER) / GRAIN_SECONDS) + 1
+        grain = int(min(deadline, _NEVER) / GRAIN_SECONDS) + 1
         bucket = self._buckets.get(grain)
         if bucket is None:
             bucket = self._buckets[grain] = {}
-            if self._timer is None or grain < self._next:
+            if self._timer is None or grain < self._timer_grain:
                 self._arm(grain)
         bucket[call] = None
         return grain
@@ -50,7 +50,7 @@ class Deadlines:
     def _arm(self, grain: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._next = grain
+        self._timer_grain = grain
         self._timer = self._loop.call_at(grain * GRAIN_SECONDS, self._expire)
 
     def _expire(self) -> None:

@@ -18,11 +18,13 @@ DEFLATE = "deflate"
 ENCODINGS: Final = {b"identity": IDENTITY, b"gzip": GZIP, b"deflate": DEFLATE}  # by their names on the wire
 ACCEPTED: Final = b"identity,deflate,gzip"
 
-_HEAD: Final = Struct(">BI")
-_WBITS: Final = {GZIP: 16 + zlib.MAX_WBITS, DEFLATE: zlib.MAX_WBITS}
+_AWAITING_PREFIX: Final = -1  # the size of the next message is not known yet
+_HEAD: Final = Struct(">BI")  # the prefix: compression flag, length
+_WBITS: Final = {GZIP: 16 + zlib.MAX_WBITS, DEFLATE: zlib.MAX_WBITS}  # adding 16 selects zlib's gzip format
 
 
 def head_of(message: bytes) -> bytes:
+    """Return the prefix of an uncompressed message."""
     return b"\0" + len(message).to_bytes(4, "big")
 
 
@@ -53,14 +55,23 @@ def too_large(size: int, bytes_max: int) -> KvError:
 class Deframer:
     """Extracts the messages from one direction of a stream."""
 
-    __slots__ = ("_bytes_max", "_encoding", "_head", "_is_compressed", "_missing", "_parts", "_size", "buffered_bytes")
+    __slots__ = (
+        "_bytes_max",
+        "_encoding",
+        "_head",
+        "_is_compressed",
+        "_missing_bytes",
+        "_parts",
+        "_size",
+        "buffered_bytes",
+    )
 
     def __init__(self, bytes_max: int, encoding: str = IDENTITY) -> None:
         """`bytes_max` limits the size of a message, both before and after decompression."""
         self._bytes_max = bytes_max
         self._encoding = encoding
         self._head = b""  # an incomplete length prefix
-        self._missing = -1  # bytes still missing from the current message; -1 until its prefix is complete
+        self._missing_bytes = _AWAITING_PREFIX  # bytes still missing from the current message
         self._size = 0  # the size of the current message
         self._is_compressed = False
         self._parts: list[bytes] = []  # the received parts of the current message
@@ -68,7 +79,7 @@ class Deframer:
 
     @property
     def is_between_messages(self) -> bool:
-        return not self.buffered_bytes and self._missing < 0
+        return not self.buffered_bytes and self._missing_bytes == _AWAITING_PREFIX
 
     @property
     def memory_bytes(self) -> int:
@@ -81,7 +92,7 @@ class Deframer:
 
     def feed(self, data: bytes) -> list[bytes]:
         """Return the messages that `data` completes. Raises KvError, after which the stream is unusable."""
-        if self._missing < 0 and not self._head and is_one_message(data, self._bytes_max):
+        if self._missing_bytes == _AWAITING_PREFIX and not self._head and is_one_message(data, self._bytes_max):
             return [data[HEAD_BYTES:]]
         return self._feed(data)
 
@@ -90,49 +101,52 @@ class Deframer:
         offset = 0
         end = len(data)
         while True:
-            if self._missing < 0:
+            if self._missing_bytes == _AWAITING_PREFIX:
                 head_missing = HEAD_BYTES - len(self._head)
                 self._head += data[offset : offset + head_missing]
                 offset = min(offset + head_missing, end)
                 if len(self._head) < HEAD_BYTES:
                     break
-                flag, size = _HEAD.unpack(self._head)
+                compression_flag, size = _HEAD.unpack(self._head)
                 self._head = b""
-                self._begin(flag, size)
+                self._begin_message(compression_flag, size)
 
-            is_whole = offset == 0 and self._missing >= end  # then the data need not be copied
-            part = data if is_whole else data[offset : offset + self._missing]
+            is_whole = offset == 0 and self._missing_bytes >= end  # then the data need not be copied
+            part = data if is_whole else data[offset : offset + self._missing_bytes]
             if part:
                 self._parts.append(part)
-                self._missing -= len(part)
+                self._missing_bytes -= len(part)
                 offset += len(part)
-            if self._missing:
+            if self._missing_bytes:
                 break
-            messages.append(self._complete())
+            messages.append(self._finish_message())
 
-        self.buffered_bytes = len(self._head) if self._missing < 0 else self._size - self._missing
+        if self._missing_bytes == _AWAITING_PREFIX:
+            self.buffered_bytes = len(self._head)
+        else:
+            self.buffered_bytes = self._size - self._missing_bytes
         return messages
 
-    def _begin(self, flag: int, size: int) -> None:
-        if flag > 1:
-            raise KvError(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
+    def _begin_message(self, compression_flag: int, size: int) -> None:
+        if compression_flag > 1:
+            raise KvError(Code.INTERNAL, f"grpc: received unexpected payload format {compression_flag}")
         if size > self._bytes_max:
             raise too_large(size, self._bytes_max)
-        if flag and self._encoding == IDENTITY:
+        if compression_flag and self._encoding == IDENTITY:
             raise KvError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
-        self._is_compressed = bool(flag)
-        self._size = self._missing = size
+        self._is_compressed = bool(compression_flag)
+        self._size = self._missing_bytes = size
 
-    def _complete(self) -> bytes:
+    def _finish_message(self) -> bytes:
         payload = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
         self._parts = []
-        self._missing = -1
+        self._missing_bytes = _AWAITING_PREFIX
         return self._inflated(payload) if self._is_compressed else payload
 
     def _inflated(self, payload: bytes) -> bytes:
         inflater = zlib.decompressobj(_WBITS[self._encoding])
         try:
-            message = inflater.decompress(payload, self._bytes_max + 1)
+            message = inflater.decompress(payload, self._bytes_max + 1)  # one extra byte reveals an oversized message
         except zlib.error as error:
             raise KvError(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
         if len(message) > self._bytes_max:

@@ -33,10 +33,10 @@ _RESERVED: Final = frozenset(
         b"grpc-message",
     ]
 )
-_NAME: Final = re.compile(r"[0-9a-z_.\-]+")
-_UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-_UNIT_BYTES: Final = {ord(unit): seconds for unit, seconds in _UNITS.items()}
-_PLAIN: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_NAME: Final = re.compile(r"[0-9a-z_.\-]+")  # such as idempotency-key
+_SECONDS_BY_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_SECONDS_BY_UNIT_BYTE: Final = {ord(unit): seconds for unit, seconds in _SECONDS_BY_UNIT.items()}
+_UNESCAPED_BYTES: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _TIMEOUT_DIGITS: Final = 8
 _TIMEOUT_AMOUNT_MAX: Final = 99_999_999
 
@@ -84,7 +84,7 @@ def decode(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Return the metadata among the headers. Invalid values are skipped."""
     pairs: list[tuple[str, Value]] = []
     for name, value in headers:
-        if name[:1] == b":" or name in _RESERVED:
+        if name.startswith(b":") or name in _RESERVED:
             continue
 
         key = name.decode("latin-1")
@@ -93,14 +93,14 @@ def decode(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
             continue
         for part in value.split(b","):  # a proxy may have joined repeated headers with commas
             try:
-                pairs.append((key, binascii.a2b_base64(part.strip() + b"==")))
+                pairs.append((key, binascii.a2b_base64(part.strip() + b"==")))  # senders may omit the padding
             except binascii.Error:
                 continue
     return tuple(pairs)
 
 
 def encode_message(text: str) -> bytes:
-    quoted = quote_from_bytes(text.encode("utf-8", "replace"), _PLAIN)
+    quoted = quote_from_bytes(text.encode("utf-8", "replace"), _UNESCAPED_BYTES)
     # HTTP/2 allows no spaces around a value, and libnghttp2 insists on that.
     if quoted != quoted.strip(" "):
         quoted = re.sub("^ | $", "%20", quoted)
@@ -115,19 +115,19 @@ def encode_timeout(seconds: float) -> bytes:
     """Encode a grpc-timeout value. It is rounded up, so that the server does not give up before the client."""
     seconds = min(seconds, 1e12)  # make an infinite timeout finite; 1e12 still exceeds the header's maximum
     for unit in ("n", "u", "m", "S", "M", "H"):
-        amount = -int(-seconds // _UNITS[unit])  # division that rounds up
+        amount = -int(-seconds // _SECONDS_BY_UNIT[unit])  # division that rounds up
         if amount <= _TIMEOUT_AMOUNT_MAX:
             return f"{max(1, amount)}{unit}".encode()
     return f"{_TIMEOUT_AMOUNT_MAX}H".encode()
 
 
 def decode_timeout(raw: bytes) -> float:
-    """Decode a grpc-timeout value into seconds. Raises KvError."""
+    """Decode a grpc-timeout value into seconds. It is digits and a unit: b"250m" is 250 ms. Raises KvError."""
     digits = raw[:-1]
     has_amount = digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS
-    if not has_amount or raw[-1] not in _UNIT_BYTES:
+    if not has_amount or raw[-1] not in _SECONDS_BY_UNIT_BYTE:
         raise KvError(Code.INTERNAL, f"malformed grpc-timeout: {raw[:40].decode('latin-1')!r}")
-    return int(digits) * _UNIT_BYTES[raw[-1]]
+    return int(digits) * _SECONDS_BY_UNIT_BYTE[raw[-1]]
 
 
 def status_headers(error: KvError) -> list[tuple[bytes, bytes]]:
@@ -138,4 +138,5 @@ def status_headers(error: KvError) -> list[tuple[bytes, bytes]]:
 
 
 def reason_header(error: KvError) -> Header:
+    """Return the trailer that names the error's reason in a form for programs."""
     return REASON.encode(), reason_of(error.message).encode()

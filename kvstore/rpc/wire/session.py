@@ -29,9 +29,9 @@ class Flusher:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._first: list[Callable[[], None]] = []
+        self._before_flush: list[Callable[[], None]] = []
         self._touched: list[Session] = []
-        self._is_due = False
+        self._is_scheduled = False
         self.received_bytes = 0  # the total of all sessions
         self.sent_bytes = 0
 
@@ -39,24 +39,24 @@ class Flusher:
         if not session.is_touched:
             session.is_touched = True
             self._touched.append(session)
-            if not self._is_due:
+            if not self._is_scheduled:
                 self._schedule()
 
     def first(self, function: Callable[[], None]) -> None:
         """Call `function` just before this iteration's flush, so that the flush includes its output."""
-        self._first.append(function)
-        if not self._is_due:
+        self._before_flush.append(function)
+        if not self._is_scheduled:
             self._schedule()
 
     def _schedule(self) -> None:
-        self._is_due = True
+        self._is_scheduled = True
         self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        self._is_due = False
-        if self._first:
-            first = self._first
-            self._first = []
+        self._is_scheduled = False
+        if self._before_flush:
+            first = self._before_flush
+            self._before_flush = []
             for function in first:
                 function()
         self.write()
@@ -81,7 +81,7 @@ class Session(asyncio.Protocol):
     def __init__(self, flusher: Flusher, keepalive_seconds: float, timeout_seconds: float):
         """The peer is pinged after `keepalive_seconds` of inactivity and must respond within `timeout_seconds`."""
         self.flusher = flusher
-        self.is_touched = False
+        self.is_touched = False  # a flush is scheduled
         self.is_closed = False  # nothing is sent or received any more
         self.sent_bytes = 0
         self._keepalive_seconds = keepalive_seconds
@@ -89,9 +89,9 @@ class Session(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._peer = ""
-        self.is_paused = False
+        self.is_paused = False  # the transport's write buffer is full
         self._heard = 0.0  # the loop time at which data last arrived
-        self._keepalive: asyncio.TimerHandle | None = None
+        self._keepalive_timer: asyncio.TimerHandle | None = None
         self._waits_for_pong = False
 
     # asyncio.Protocol
@@ -100,7 +100,7 @@ class Session(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._heard = self._loop.time()
-        self._keepalive = self._loop.call_later(self._keepalive_seconds, self._check_alive)
+        self._keepalive_timer = self._loop.call_later(self._keepalive_seconds, self._check_alive)
         self.touch()
 
     def data_received(self, data: bytes) -> None:
@@ -188,6 +188,7 @@ class Session(asyncio.Protocol):
             return "unknown"
         host = name[0]
         port = name[1]
+        # gRPC percent-encodes the brackets around an IPv6 address.
         self._peer = f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
         return self._peer
 
@@ -197,20 +198,20 @@ class Session(asyncio.Protocol):
         if self.is_closed:
             return
         self.is_closed = True
-        if self._keepalive is not None:
-            self._keepalive.cancel()
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
         self.lost(reason)
 
     def _check_alive(self) -> None:
         """Ping an idle peer, or close the connection if a ping timed out. Otherwise only restart the timer."""
-        idle = self._loop.time() - self._heard
-        if self._waits_for_pong and idle >= self._timeout_seconds - TIMER_SECONDS:
+        idle_seconds = self._loop.time() - self._heard
+        if self._waits_for_pong and idle_seconds >= self._timeout_seconds - TIMER_SECONDS:
             self.abort("keepalive ping failed to receive an answer in time")
             return
 
-        if idle < self._keepalive_seconds - TIMER_SECONDS:
+        if idle_seconds < self._keepalive_seconds - TIMER_SECONDS:
             self._waits_for_pong = False
-            delay = self._keepalive_seconds - idle
+            delay = self._keepalive_seconds - idle_seconds
         elif not self.is_in_use():
             self._waits_for_pong = False
             delay = self._keepalive_seconds
@@ -218,6 +219,6 @@ class Session(asyncio.Protocol):
             self._waits_for_pong = True
             delay = self._timeout_seconds
             self.ping(KEEPALIVE)
-            self._heard = self._loop.time()
+            self._heard = self._loop.time()  # the timeout counts from the ping
             self.touch()
-        self._keepalive = self._loop.call_later(delay, self._check_alive)
+        self._keepalive_timer = self._loop.call_later(delay, self._check_alive)

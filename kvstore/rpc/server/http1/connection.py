@@ -1,4 +1,8 @@
-"""One HTTP/1.1 connection: uvicorn's protocol, with certificate checks, a slot and a share of the upload budget."""
+"""One HTTP/1.1 connection: uvicorn's protocol, with certificate checks, a slot and a share of the upload budget.
+
+A slot is a place within the limit on connections (slots.py). Two attributes come from uvicorn: `conn` is the h11
+parser, and `cycle` is the current request with its response.
+"""
 
 import asyncio
 from functools import partial
@@ -32,19 +36,20 @@ class Connection(H11Protocol):
         loop: asyncio.AbstractEventLoop,
         admission: Admission | None,
     ) -> None:
-        super().__init__(config, state, {}, loop)
+        super().__init__(config, state, {}, loop)  # the dictionary becomes `app_state`
         self._slots = slots
         self._uploads = uploads
         self._admission = admission
         self.stall = Stall()
         self.liveness: TcpLiveness
-        self._received = 0  # bytes received on this connection
-        self._checking: asyncio.Task[None] | None = None
+        self._partial_head: Backlog  # counts a partly received request head against the upload budget
+        self._received_bytes = 0
+        self._address_check: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         coalescing = CoalescingTransport(transport, self.loop)
         self.liveness = coalescing.liveness
-        self._head = Backlog(self._uploads, transport.abort)  # a request's head that has partly arrived
+        self._partial_head = Backlog(self._uploads, transport.abort)
         super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
         self.app_state[WRITE_CHUNK] = partial(write_chunk, self.transport, self.flow)
 
@@ -58,13 +63,14 @@ class Connection(H11Protocol):
             self.app = self._serve_overflow
         if self._admission is not None and self._admission.of_its_address:
             transport.pause_reading()
-            self._checking = self.loop.create_task(self._check_address(self._admission))
+            self._address_check = self.loop.create_task(self._check_address(self._admission))
 
     @property
     def is_serving_get(self) -> bool:
         return self.cycle is not None and self.scope["method"] == "GET"
 
     async def _serve_overflow(self, scope: Any, receive: Any, send: Any) -> None:
+        """Serve a connection that is beyond the limit: one GET, such as a health check, or else a 503."""
         if scope["method"] == "GET":
             self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
             await self.config.loaded_app(scope, receive, send)
@@ -75,10 +81,11 @@ class Connection(H11Protocol):
         self.cycle.waiting_for_100_continue = False
         while (await receive()).get("more_body"):
             pass
-        self.cycle.disconnected = True
+        self.cycle.disconnected = True  # keeps uvicorn from sending a response of its own
         self.transport.close()
 
     async def _check_address(self, admission: Admission) -> None:
+        """Resume reading if the certificate names the address that the client connects from, or else disconnect."""
         if not await admission.admits_address(self.transport):
             self.transport.abort()
         elif not self.transport.is_closing():
@@ -86,15 +93,15 @@ class Connection(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self.transport.is_closing():
-            self._received += len(data)
+            self._received_bytes += len(data)
             super().data_received(data)
             unparsed, _ = self.conn.trailing_data
-            self._head.hold(len(unparsed))
+            self._partial_head.hold(len(unparsed))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._head.close()
-        if self._checking is not None:
-            self._checking.cancel()
+        self._partial_head.close()
+        if self._address_check is not None:
+            self._address_check.cancel()
         self._slots.release(self)
         super().connection_lost(exc)
         # After an error uvicorn leaves its timer running, which would keep this object alive.
@@ -112,7 +119,7 @@ class Connection(H11Protocol):
         self.transport.close()
 
     def handle_websocket_upgrade(self, event: Request) -> None:
-        self._head.close()
+        self._partial_head.close()
         self._slots.release(self)  # a WebSocket takes over the connection's slot
         super().handle_websocket_upgrade(event)
 
@@ -126,5 +133,5 @@ class Connection(H11Protocol):
         # A body that continues after the response has begun is a request stream, which the client may pause.
         is_body_due = self.conn.their_state is SEND_BODY and not self.cycle.response_started
         if self.conn.their_state is IDLE or is_body_due:
-            return "a request", self._received
+            return "a request", self._received_bytes
         return None  # the connection waits for the application, not for the client

@@ -23,7 +23,7 @@ class Http1Listener:
         self._handover = handover
         self._callers = callers
         self._tls = tls
-        self._servers: list[Listener] = []
+        self._listeners: list[Listener] = []
         self._reloading: asyncio.Task[None] | None = None
 
     async def start(self, urls: list[str]) -> list[str]:
@@ -31,7 +31,7 @@ class Http1Listener:
 
         Raises OSError if a port is in use, and ssl.SSLError if the TLS files are unusable.
         """
-        live = self._live() if any(is_secure(url) for url in urls) else None
+        live_tls = self._load_tls() if any(is_secure(url) for url in urls) else None
         seconds = self._handover.limits.handshake_seconds
 
         bound_urls = []
@@ -39,26 +39,26 @@ class Http1Listener:
             address = host_port(url)
             await can_listen(address)
             sockets = listen(address)
-            tls = live if is_secure(url) else None
+            tls = live_tls if is_secure(url) else None
             protocol = partial(self._handover.protocol, None if tls is None else tls.admission)
             for listening in sockets:
-                self._servers.append(Listener(listening, protocol, self._callers, tls=tls, handshake_seconds=seconds))
+                self._listeners.append(Listener(listening, protocol, self._callers, tls=tls, handshake_seconds=seconds))
             bound_urls.append(bound_url(url, port_of(sockets[0])))
 
-        if live is not None:
-            self._reloading = asyncio.create_task(live.keep_fresh())
+        if live_tls is not None:
+            self._reloading = asyncio.create_task(live_tls.keep_fresh())
         return bound_urls
 
     def close(self) -> None:
         """Stop accepting connections. Open connections are not affected."""
         if self._reloading is not None:
             self._reloading.cancel()
-        for server in self._servers:
-            remove_file(server.socket)
-            server.close()
-        self._servers.clear()
+        for listener in self._listeners:
+            remove_file(listener.socket)
+            listener.close()
+        self._listeners.clear()
 
-    def _live(self) -> LiveTls:
+    def _load_tls(self) -> LiveTls:
         if self._tls is None:
             raise ValueError("https:// needs a certificate and its key")
         return LiveTls(self._tls, ("http/1.1",))  # these ports cannot serve h2

@@ -151,9 +151,14 @@ class Slots:
         return len(self.open) - len(self._overflow)
 
     def _has_slot(self, transport: asyncio.Transport) -> bool:
+        """Whether both the number of connections and this connection's file descriptor are below their limits.
+
+        The kernel assigns the lowest free descriptor, so a high number means that the process is running out of them.
+        """
         return self._slots_in_use < self._limits.connections_max and _descriptor(transport) < http1_ceiling()
 
     def _add_overflow(self, connection: Occupant) -> None:
+        """Admit an overflow connection for a limited time. Past half of the spare descriptors, evict an older one."""
         overflow_ceiling = (http1_ceiling() + ceiling(Callers.CLIENTS)) // 2
         if _descriptor(connection.transport) >= overflow_ceiling:
             self._evict_overflow()  # the last descriptors must stay free
@@ -187,7 +192,8 @@ class Slots:
                 self._stalled.append(connection)
 
             # TCP keepalive covers idle connections, which saves a system call for each of thousands of watches.
-            is_idle = progress is None and not connection.liveness.is_owed
+            awaits_tcp_ack = connection.liveness.is_owed
+            is_idle = progress is None and not awaits_tcp_ack
             if not is_idle and connection.liveness.is_unreachable(connection.transport, now):
                 connection.transport.abort()
 

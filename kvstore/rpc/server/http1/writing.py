@@ -23,27 +23,27 @@ class CoalescingTransport:
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
         self._transport = transport
         self._loop = loop
-        self._small: list[bytes] = []
+        self._pending_writes: list[bytes] = []
         self.liveness = TcpLiveness()
         self.is_closing = transport.is_closing  # each poll calls it, and `__getattr__` is slow
 
     def write(self, data: bytes) -> None:
         if len(data) > SMALL_BYTES:
-            self._send()
+            self._flush()
             self._transport.write(data)
         elif data:
-            if not self._small:
-                self._loop.call_soon(self._send)
-            self._small.append(data)
+            if not self._pending_writes:
+                self._loop.call_soon(self._flush)
+            self._pending_writes.append(data)
 
     def close(self) -> None:
-        self._send()
+        self._flush()
         self._transport.close()
 
-    def _send(self) -> None:
-        self.liveness.is_owed = True
-        small = b"".join(self._small)
-        self._small = []
+    def _flush(self) -> None:
+        self.liveness.is_owed = True  # the client's machine now owes a TCP acknowledgement
+        small = b"".join(self._pending_writes)
+        self._pending_writes = []
         if small and not self._transport.is_closing():
             self._transport.write(small)
 
@@ -56,7 +56,7 @@ async def write_chunk(transport: asyncio.Transport, flow: FlowControl, data: byt
 
     Clients such as etcd3gw parse each chunk as one message. uvicorn would make a chunk of each piece.
     """
-    transport.write(b"%x\r\n" % len(data))
+    transport.write(b"%x\r\n" % len(data))  # a chunk begins with its size in hexadecimal
     for offset in range(0, len(data), PIECE_BYTES):
         await flow.drain()
         if transport.is_closing():

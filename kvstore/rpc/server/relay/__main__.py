@@ -1,6 +1,9 @@
 """The relay process. It exits when its member closes the link or dies.
 
 It ignores SIGHUP, SIGINT and SIGTERM, because the member may get the same signal and still have responses to send.
+
+A relay owns client sockets and handles their TLS. It exchanges notes with its member over a socket, the link. A note is
+(kind, connection number, value).
 """
 
 import asyncio
@@ -27,16 +30,16 @@ REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # written bytes are reporte
 class Client(asyncio.Protocol):
     """A client's connection, whose bytes are forwarded to the member and back."""
 
-    def __init__(self, member: "Member", port: int, admission: Admission | None) -> None:
+    def __init__(self, member: "Member", port_index: int, admission: Admission | None) -> None:
         self.transport: asyncio.Transport
         self.is_reading = True  # the member has not paused reading
         self.liveness = TcpLiveness()
         self._member = member
-        self._port = port
+        self._port_index = port_index
         self._admission = admission
         self._number = next(member.numbers)
-        self._written = 0  # bytes not yet reported to the member
-        self._is_slow = False
+        self._unreported_bytes = 0  # written to the client, but not yet reported to the member
+        self._is_socket_full = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -46,7 +49,7 @@ class Client(asyncio.Protocol):
         if tls is not None:
             extra_info["alpn"] = tls.selected_alpn_protocol()
         self._member.clients[self._number] = self
-        self._member.send(link.OPENED, self._number, (self._port, extra_info))
+        self._member.send(link.OPENED, self._number, (self._port_index, extra_info))
         # The member checks the certificate and logs any refusal, but only the relay knows which CAs the handshake used.
         # So check it here as well.
         if self._admission is not None and not self._admission.admits(transport):
@@ -54,7 +57,7 @@ class Client(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._member.send(DATA, self._number, data)
-        if self._member.is_slow:
+        if self._member.is_link_full:
             self.pace()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -65,7 +68,7 @@ class Client(asyncio.Protocol):
         """Read from the client only while the member wants its data and keeps up with the link."""
         if self.transport.is_closing():
             return
-        if self.is_reading and not self._member.is_slow:
+        if self.is_reading and not self._member.is_link_full:
             self.transport.resume_reading()
         else:
             self.transport.pause_reading()
@@ -73,21 +76,22 @@ class Client(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         if not self.transport.is_closing():
             self.transport.write(data)
-            self.liveness.is_owed = True
-            self._written += len(data)
-            if self._written >= REPORT_BYTES and not self._is_slow:
+            self.liveness.is_owed = True  # the client's machine now owes a TCP acknowledgement
+            self._unreported_bytes += len(data)
+            if self._unreported_bytes >= REPORT_BYTES and not self._is_socket_full:
                 self._report_written()
 
     def pause_writing(self) -> None:
-        self._is_slow = True
+        self._is_socket_full = True
 
     def resume_writing(self) -> None:
-        self._is_slow = False
+        self._is_socket_full = False
         self._report_written()
 
     def _report_written(self) -> None:
-        self._member.send(link.WRITTEN, self._number, self._written)
-        self._written = 0
+        """Report progress to the member, which stops sending while too many bytes are unreported."""
+        self._member.send(link.WRITTEN, self._number, self._unreported_bytes)
+        self._unreported_bytes = 0
 
 
 @final
@@ -99,7 +103,7 @@ class Member(Link):
         self.numbers = itertools.count()
         self.clients: dict[int, Client] = {}
         self.listeners: list[Listener] = []
-        self.is_slow = False
+        self.is_link_full = False
         self.gone: asyncio.Future[None] = self.loop.create_future()
 
     def handle(self, notes: list[Note]) -> None:
@@ -118,14 +122,14 @@ class Member(Link):
                 client.pace()
             elif kind == link.CLOSE:
                 client.transport.close()
-            else:
+            else:  # link.ABORT
                 client.transport.abort()
 
     def pause_writing(self) -> None:
-        self.is_slow = True
+        self.is_link_full = True
 
     def resume_writing(self) -> None:
-        self.is_slow = False
+        self.is_link_full = False
         for client in list(self.clients.values()):
             client.pace()
 
@@ -134,7 +138,7 @@ class Member(Link):
         self.gone.set_result(None)
 
     def warn(self, event: str, **fields: object) -> None:
-        self.send(link.WARNING, 0, {"event": event, **fields})
+        self.send(link.WARNING, link.NO_CONNECTION, {"event": event, **fields})
 
     def poll(self) -> None:
         """Disconnect clients whose machines are unreachable."""
@@ -156,10 +160,10 @@ async def relay(orders: Orders) -> None:
     loop = asyncio.get_running_loop()
     _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=orders.link))
     by_settings = {tls: LiveTls(tls) for _, tls in orders.ports if tls is not None}
-    for port, (descriptor, tls) in enumerate(orders.ports):
+    for port_index, (descriptor, tls) in enumerate(orders.ports):
         live = None if tls is None else by_settings[tls]
         listening = socket.socket(fileno=descriptor)
-        client = partial(Client, member, port, None if live is None else live.admission)
+        client = partial(Client, member, port_index, None if live is None else live.admission)
         member.listeners.append(
             Listener(
                 listening,

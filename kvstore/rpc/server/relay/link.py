@@ -1,6 +1,9 @@
 """The socket between a member and one of its relays, which carries small messages called notes.
 
 All notes of one event loop iteration are sent in one write.
+
+A relay is a child process that owns client sockets and handles their TLS. On the link, a write is its size (8 bytes)
+and a marshalled list of notes.
 """
 
 import asyncio
@@ -11,12 +14,13 @@ from typing import Any, Final, TypeAlias, cast
 from kvstore.rpc.tls import ServerTls
 
 Note: TypeAlias = tuple[int, int, Any]  # (kind, connection number, value)
+NO_CONNECTION: Final = 0  # fills in the number of a note that concerns the whole relay
 
 DATA: Final = 0  # sent in both directions; the value is the connection's bytes
 # From the relay
 OPENED: Final = 1  # the value is the index of the listening port, and the connection's extra info
 WRITTEN: Final = 2  # the value is the number of bytes that have been forwarded to the client
-LOST: Final = 3
+LOST: Final = 3  # the client's connection has closed
 WARNING: Final = 9  # for the member's log; the value has the event and its fields
 # From the member
 READING: Final = 4  # the value says whether the relay should read from the client

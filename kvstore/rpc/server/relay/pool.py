@@ -1,4 +1,8 @@
-"""Start and supervise the relays of a server. A relay that exits loses its connections and is restarted."""
+"""Start and supervise the relays of a server. A relay that exits loses its connections and is restarted.
+
+A relay is a child process that owns client sockets and handles their TLS. It exchanges notes with the member over a
+socket, the link. A note is (kind, connection number, value).
+"""
 
 import asyncio
 import os
@@ -12,7 +16,18 @@ from typing import Any, Final, NamedTuple, final
 
 import structlog
 
-from kvstore.rpc.server.relay.link import DATA, OPENED, RELOAD, STOP_LISTENING, WARNING, WRITTEN, Link, Note, Orders
+from kvstore.rpc.server.relay.link import (
+    DATA,
+    NO_CONNECTION,
+    OPENED,
+    RELOAD,
+    STOP_LISTENING,
+    WARNING,
+    WRITTEN,
+    Link,
+    Note,
+    Orders,
+)
 from kvstore.rpc.server.relay.transport import RelayedTransport
 from kvstore.rpc.tls import RELOADABLE, ServerTls
 
@@ -50,7 +65,7 @@ class _Relay(Link):
                     self._opened(number, *value)
                 elif kind == WARNING:
                     log.warning(**value, process="relay")
-                elif number in clients:
+                elif number in clients:  # the remaining kind is LOST
                     clients.pop(number).lost()
             except Exception:  # a bug on one connection must not close the others
                 log.exception("closing a connection after an internal error")
@@ -79,17 +94,17 @@ class Relays:
         self._links: set[_Relay] = set()
         self._is_stopping = False
         self._tasks = [asyncio.create_task(self._supervise()) for _ in range(count)]
-        RELOADABLE.add(self)
+        RELOADABLE.add(self)  # so that a reload of the certificates calls `load`
 
     def load(self) -> None:
         """Make the relays read their certificate files again."""
         for link in self._links:
-            link.send(RELOAD, 0)
+            link.send(RELOAD, NO_CONNECTION)
 
     def stop_listening(self) -> None:
         self._is_stopping = True
         for link in self._links:
-            link.send(STOP_LISTENING, 0)
+            link.send(STOP_LISTENING, NO_CONNECTION)
 
     async def stop(self) -> None:
         for task in self._tasks:

@@ -1,4 +1,8 @@
-"""A client's connection to a relay, as a transport in the member."""
+"""A client's connection to a relay, as a transport in the member.
+
+The relay is the child process that owns the socket. Operations are sent to it over `link`, with the connection's
+number.
+"""
 
 import asyncio
 from collections import deque
@@ -12,6 +16,7 @@ from kvstore.rpc.server.relay.link import ABORT, CLOSE, DATA, READING, UNWRITTEN
 class RelayedTransport(asyncio.Transport):
     def __init__(self, link: Link, number: int, extra_info: dict[str, Any], protocol: asyncio.Protocol) -> None:
         if "alpn" in extra_info:
+            # The relay has done the TLS handshake. Imitate the two methods of SSLObject that report its result.
             certificate = extra_info["peercert"]
             alpn = extra_info["alpn"]
             tls = SimpleNamespace(getpeercert=lambda: certificate, selected_alpn_protocol=lambda: alpn)
@@ -21,7 +26,7 @@ class RelayedTransport(asyncio.Transport):
         self._number = number
         self._protocol = protocol
         self._unread: deque[bytes] = deque()  # data that was in transit when reading was paused
-        self._unwritten = 0
+        self._unwritten_bytes = 0  # sent to the relay, which has not yet reported them as written
         self._is_full = False
         self._is_reading = True
         self._is_closing = False
@@ -37,15 +42,15 @@ class RelayedTransport(asyncio.Transport):
             self._unread.append(data)
 
     def written(self, size: int) -> None:
-        self._unwritten -= size
-        if self._is_full and self._unwritten <= UNWRITTEN_BYTES_MAX // 2:
+        self._unwritten_bytes -= size
+        if self._is_full and self._unwritten_bytes <= UNWRITTEN_BYTES_MAX // 2:
             self._is_full = False
             self._protocol.resume_writing()
 
     def lost(self) -> None:
         self._is_closing = True
         protocol = self._protocol
-        self._protocol = asyncio.Protocol()
+        self._protocol = asyncio.Protocol()  # breaks the reference cycle with the real protocol
         protocol.connection_lost(None)
 
     # asyncio.Transport
@@ -54,13 +59,13 @@ class RelayedTransport(asyncio.Transport):
         if self._is_closing:
             return
         self._link.send(DATA, self._number, bytes(data))
-        self._unwritten += len(data)
-        if self._unwritten > UNWRITTEN_BYTES_MAX and not self._is_full:
+        self._unwritten_bytes += len(data)
+        if self._unwritten_bytes > UNWRITTEN_BYTES_MAX and not self._is_full:
             self._is_full = True
             self._protocol.pause_writing()
 
     def get_write_buffer_size(self) -> int:
-        return self._unwritten
+        return self._unwritten_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing, because the limits of the link apply."""
