@@ -170,7 +170,7 @@ class LeaseHub:
         self._outbox: asyncio.Queue[int] | None = None  # the leases to renew; None while there is no stream
         self._task: asyncio.Task[None] | None = None
         self._waited_seconds = 0.0  # seconds without a response while a renewal is pending
-        self._met_busy_member = False  # the last stream was given up although its member was alive
+        self._was_overdue = False  # a stream has been given up since the last response
         self.resumption = Resumption(pool, is_urgent=True)
 
     def add(self, keep_alive: KeepAlive) -> None:
@@ -178,7 +178,7 @@ class LeaseHub:
         if self._outbox is not None:
             keep_alive.ask()
         if self._task is None:
-            self._met_busy_member = False
+            self._was_overdue = False
             self.resumption = Resumption(self._pool, is_urgent=True)
             self._task = asyncio.create_task(self._run(), name="lease stream")
             self._task.add_done_callback(self._ended)
@@ -241,7 +241,7 @@ class LeaseHub:
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
                 is_overdue = self._count_poll()
                 if is_overdue:
-                    self._met_busy_member = self.resumption.has_responded
+                    self._was_overdue = True
                     self.resumption.avoid(endpoint)
                     raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
         finally:
@@ -254,7 +254,7 @@ class LeaseHub:
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
                 self._waited_seconds = -POLL_SECONDS  # the next poll brings it to 0, so this interval does not count
-                self._met_busy_member = False
+                self._was_overdue = False
                 self.resumption.succeeded()
                 for keep_alive in list(self._kept.get(message.ID, ())):
                     keep_alive.answered(message)
@@ -273,8 +273,9 @@ class LeaseHub:
             self._waited_seconds = 0.0
             return False
 
-        # If one member was too busy, all may be overloaded, and moving on as quickly again would renew nothing.
-        factor = 2 if self._met_busy_member else 1
+        # If the next member is alive but late too, all may be overloaded, and moving on as quickly would renew nothing.
+        may_be_overload = self._was_overdue and self.resumption.has_responded
+        factor = 2 if may_be_overload else 1
         return self._waited_seconds >= factor * min(timeouts)
 
 

@@ -101,7 +101,7 @@ class Resumption:
                     read_timeout.reschedule(0)  # a time in the past, so the read raises TimeoutError
             timer = loop.call_later(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, poll)
 
-        self._silence.begin()
+        self._silence.begin(endpoint)
         poll()
         try:
             while True:

@@ -8,6 +8,7 @@ Time is counted in polls, since a deadline would also pass while the program blo
 
 from typing import Any, Final, final
 
+from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.common.reserved import HEARTBEAT_SECONDS
 
@@ -16,6 +17,32 @@ POLL_SECONDS: Final = HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT
 SILENT_SECONDS: Final = 2.5  # the limit if the heartbeats are frequent and there is another member
 MISSED_HEARTBEATS: Final = 3  # the limit otherwise
 QUICK_ATTEMPTS: Final = 8  # so many streams in a row get one poll to respond, while a member hangs behind a balancer
+LATE_SECONDS: Final = 1.25  # a member sends a frequent heartbeat each second
+SUSPICION_POLLS: Final = 6  # enough for a round of probes
+PROBE_INTERVAL_SECONDS: Final = 1.0
+
+
+@final
+class Suspicion:
+    """Probes a stream's member after a late message.
+
+    A member that gets hardly any CPU time still sends a heartbeat now and then, but it takes long to notice its own
+    condition and to close its streams.
+    """
+
+    def __init__(self, pool: EndpointPool, endpoint: Endpoint) -> None:
+        self._pool = pool
+        self._endpoint = endpoint
+        self._polls_left = 0
+
+    def poll(self, is_late: bool) -> bool:
+        """Return whether a message was recently late, and the member hangs while another works."""
+        if is_late:
+            self._polls_left = SUSPICION_POLLS
+        if not self._polls_left:
+            return False
+        self._polls_left -= 1
+        return self._pool.hangs_at(self._endpoint, PROBE_INTERVAL_SECONDS)
 
 
 @final
@@ -28,13 +55,15 @@ class Silence:
         self._quick_attempts = 0  # the streams in a row that were given up early because of a hung member
 
         # The state of the current stream
+        self._suspicion = Suspicion(pool, pool.preferred)
         self._silent_seconds = 0.0
         self.has_responded = False
         self._has_heartbeats = False
         self._has_rare_heartbeats = False  # an older member sends only one every HEARTBEAT_SECONDS
 
-    def begin(self) -> None:
+    def begin(self, endpoint: Endpoint) -> None:
         """Begin to time a new stream."""
+        self._suspicion = Suspicion(self._pool, endpoint)
         self._silent_seconds = 0.0
         self.has_responded = False
         self._has_heartbeats = False
@@ -64,10 +93,16 @@ class Silence:
         if self._may_be_at_hung_member():
             self._quick_attempts += 1
             return True
-        if self._silent_seconds < self._limit_factor * self._limit():
-            return False
-        self._limit_factor *= 2
-        return True
+
+        is_silent = self._silent_seconds >= self._limit_factor * self._limit()
+        if is_silent or self._suspicion.poll(self._is_late):
+            self._limit_factor *= 2
+            return True
+        return False
+
+    @property
+    def _is_late(self) -> bool:
+        return not self._has_rare_heartbeats and self._silent_seconds > self._limit_factor * LATE_SECONDS
 
     def _may_be_at_hung_member(self) -> bool:
         """Return whether a load balancer may have given this stream to a hung member, and probe for such a member."""
@@ -80,8 +115,6 @@ class Silence:
 
     def _limit(self) -> float:
         """Return the seconds of silence that are allowed."""
-        # Finding out whether there is another member takes a moment, so that begins before the limit.
-        is_overdue = not self._has_rare_heartbeats and self._silent_seconds > SILENT_SECONDS / 2
-        if is_overdue and self._pool.has_alternative():
+        if self._is_late and self._pool.has_alternative():
             return SILENT_SECONDS
         return MISSED_HEARTBEATS * HEARTBEAT_SECONDS

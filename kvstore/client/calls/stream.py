@@ -1,11 +1,13 @@
 """The response to a streamed read."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.silence import POLL_SECONDS, Suspicion
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
@@ -24,12 +26,15 @@ class Stream:
         self._call = call
         self._endpoint = endpoint
         self._pool = pool
+        self._read_timeout: asyncio.Timeout | None = None  # set while a read waits
+        self._silent_seconds = 0.0  # of that read, counted in polls
         self.message: Any = None  # the message read ahead, or at the end gRPC's EOF, which is false
 
     async def fetch(self, timeout: float) -> None:
         """Read the next message into `message`."""
+        self._silent_seconds = 0.0
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(timeout) as self._read_timeout:
                 self.message = await self._call.read()
         except asyncio.CancelledError:
             if not self._pool.has_cancelled_call():
@@ -39,6 +44,29 @@ class Stream:
             self._call.cancel()
             self._pool.failed(self._endpoint)
             raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
+        finally:
+            self._read_timeout = None
+
+    @contextmanager
+    def leaving_hung_member(self, late_seconds: float) -> Iterator[None]:
+        """Meanwhile, end a read early if a message has taken `late_seconds` and probes show that the member hangs."""
+        loop = asyncio.get_running_loop()
+        suspicion = Suspicion(self._pool, self._endpoint)
+
+        def poll() -> None:
+            nonlocal timer
+            timer = loop.call_later(POLL_SECONDS, poll)
+            if self._read_timeout is None or self._read_timeout.expired():
+                return
+            self._silent_seconds += POLL_SECONDS
+            if suspicion.poll(is_late=self._silent_seconds > late_seconds):
+                self._read_timeout.reschedule(0)  # a time in the past
+
+        timer = loop.call_later(POLL_SECONDS, poll)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
         """Yield the messages, waiting up to `timeout` seconds for each."""

@@ -9,7 +9,7 @@ from typing import Final, final
 
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoints import wait_for_quota
-from kvstore.client.calls.silence import SILENT_SECONDS
+from kvstore.client.calls.silence import LATE_SECONDS, SILENT_SECONDS
 from kvstore.client.errors import DeadlineExceeded, QuotaExceeded, RevisionError, Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.types import Change
@@ -45,15 +45,16 @@ async def follow_lists(
             silence_limit = limit_factor * SILENT_SECONDS  # a healthy member responds each second
 
         try:
-            async with aclosing(stream.messages(min(silence_limit, timeout))) as messages:
-                async for message in messages:
-                    responded_at = now()
-                    if responded_at > opened_at + silence_limit:
-                        limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
-                    progress.check_revision(message.header.revision)
-                    report(message.warning)
-                    for items in progress.new_items(message):
-                        yield items
+            with stream.leaving_hung_member(limit_factor * LATE_SECONDS):
+                async with aclosing(stream.messages(min(silence_limit, timeout))) as messages:
+                    async for message in messages:
+                        responded_at = now()
+                        if responded_at > opened_at + silence_limit:
+                            limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
+                        progress.check_revision(message.header.revision)
+                        report(message.warning)
+                        for items in progress.new_items(message):
+                            yield items
         except DeadlineExceeded:
             limit_factor *= 2
         except Unavailable:

@@ -3,6 +3,7 @@
 import asyncio
 from collections import defaultdict
 from itertools import count, cycle
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -11,8 +12,9 @@ from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
 from kvstore.client.calls.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.calls.silence import POLL_SECONDS, QUICK_ATTEMPTS, Silence
+from kvstore.client.calls.silence import LATE_SECONDS, POLL_SECONDS, QUICK_ATTEMPTS, Silence
 from kvstore.client.calls.statuses import to_client_error
+from kvstore.client.calls.stream import Stream
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.common.reserved import FREQUENT_HEARTBEAT
 from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
@@ -186,7 +188,7 @@ async def test_wait_for_a_task_may_use_its_whole_timeout_at_a_healthy_member(mon
 
 
 def seconds_until_given_up(silence, heartbeat=None):
-    silence.begin()
+    silence.begin(Mock())
     if heartbeat is not None:
         assert silence.heard(rpc_pb2.WatchResponse.FromString(heartbeat))
     return POLL_SECONDS * next(polls for polls in count(1) if silence.poll())
@@ -198,7 +200,7 @@ def seconds_until_given_up(silence, heartbeat=None):
 )
 async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_member(urls, heartbeat, seconds):
     pool = EndpointPool(urls, None)
-    pool.preferred.balancer.samples_left = 0
+    pool.hangs_at = Mock(return_value=False)
     silence = Silence(pool)
     assert [seconds_until_given_up(silence, heartbeat) for _ in range(2)] == [seconds, 2 * seconds]
 
@@ -206,6 +208,7 @@ async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_m
 async def test_new_streams_get_only_a_moment_while_a_member_hangs_behind_a_balancer():
     pool = EndpointPool("a:1,b:1", None)
     pool.preferred.balancer.has_hung_member = lambda: True
+    pool.hangs_at = Mock(return_value=False)
     silence = Silence(pool)
     waits = [seconds_until_given_up(silence) for _ in range(QUICK_ATTEMPTS + 2)]
     assert waits == [*[POLL_SECONDS] * QUICK_ATTEMPTS, 2.5, 5]
@@ -226,3 +229,23 @@ def test_end_of_a_stream(code, text, reason, expected):
     trailers = grpc.aio.Metadata((REASON, reason)) if reason else grpc.aio.Metadata()
     failure = grpc.aio.AioRpcError(grpc.StatusCode[code], grpc.aio.Metadata(), trailers, text)
     assert type(to_client_error(failure, "a:1", mutation=False, is_stream=True)) is expected
+
+
+@pytest.mark.parametrize("was_late", [False, True])
+def test_stream_leaves_a_hung_member_that_still_sends_late_heartbeats(was_late):
+    pool = Mock(hangs_at=Mock(return_value=False))
+    heartbeat = rpc_pb2.WatchResponse.FromString(FREQUENT_HEARTBEAT)
+    silence = Silence(pool)
+    silence.heard(heartbeat)
+    for _ in range(int(LATE_SECONDS / POLL_SECONDS) + was_late):
+        assert not silence.poll()
+    silence.heard(heartbeat)
+    pool.hangs_at.return_value = True
+    assert silence.poll() is was_late
+
+
+async def test_streamed_read_leaves_a_hung_member_before_its_timeout():
+    pool = Mock(hangs_at=Mock(return_value=True))
+    stream = Stream(Mock(read=asyncio.Event().wait), Mock(), pool)
+    with stream.leaving_hung_member(late_seconds=0), pytest.raises(errors.DeadlineExceeded):
+        await stream.fetch(3600)
