@@ -138,6 +138,7 @@ _SOURCES = [
     "types",
     # `Client` needs these.
     "txn",
+    "preload",
     "client",
     "history",
     "history.erasure",

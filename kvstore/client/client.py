@@ -27,7 +27,6 @@ from kvstore.client.fixed_settings import FixedSettings
 from kvstore.client.history import HistoryCalls
 from kvstore.client.history.erasure import ErasureCalls
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS, KeysAndLeases
-from kvstore.client.lazy import load_deferred
 from kvstore.client.lease import LeaseHub
 from kvstore.client.quotas import QuotaCalls
 from kvstore.client.recipes import RecipeCalls
@@ -78,8 +77,6 @@ class Client(
         False, a write is sent only once, as it is to etcd.
     """
 
-    _defers_imports = False  # if True, a module is loaded only by the first call that needs it
-
     def __init__(
         self,
         endpoints: str | Sequence[str] | None = None,
@@ -93,9 +90,6 @@ class Client(
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
-        if not self._defers_imports:
-            load_deferred()
-
         settings = resolve_settings(endpoints, tls, user, password, token_file)
         channel_factory = make_channel or _default_channel_factory(settings.tls)
         self._pool = EndpointPool(settings.endpoints, channel_factory, settings.credentials())
@@ -147,12 +141,6 @@ class Client(
         from kvstore.client.tasks import TaskCalls
 
         return TaskCalls(self._calls, self._pool)
-
-
-class ShortLivedClient(Client):
-    """The client of kvctl, which loads only the modules that its few calls need."""
-
-    _defers_imports = True
 
 
 def _default_channel_factory(tls: rpc.ChannelTls | None) -> Callable[[str], Any]:

@@ -2,22 +2,10 @@
 
 import sys
 from collections.abc import Callable, Sequence
-from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Any, Final
-
-# What a call of `Client` may import, above all when it fails
-_DEFERRED: Final = (
-    "structlog",
-    "kvstore.rpc.client.grpc_types",
-    "kvstore.client.auth",
-    "kvstore.client.consumer",
-    "kvstore.client.subscription",
-    "kvstore.client.tasks",
-    "kvstore.common.codec",
-)
+from typing import Any
 
 
 def lazy_exports(package_name: str, sources: Sequence[str]) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
@@ -52,13 +40,3 @@ def load_submodule(module_name: str, name: str) -> ModuleType:
     if is_package and is_public and find_spec(f"{module_name}.{name}"):
         return import_module(f"{module_name}.{name}")
     raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
-
-
-@cache
-def load_deferred() -> None:
-    """Load what calls need. During a call, an import blocks the event loop and fails if no file descriptor is free."""
-    for name in _DEFERRED:
-        import_module(name)
-    types = import_module("kvstore.client.types")
-    for name in types.__all__:
-        setattr(types, name, getattr(types, name))  # loads the name's module, and spares later uses the lookup

@@ -66,10 +66,10 @@ class Session:
             await self.client.close()
 
     def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
-        from kvstore.client.client import ShortLivedClient
+        from kvstore.client.client import Client  # the package would also load the modules of all other calls
 
         settings = self.settings
-        return ShortLivedClient(
+        return Client(
             endpoints or settings.endpoints,
             timeout=settings.command_timeout,
             dial_timeout=settings.dial_timeout,

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast, final, overload
 
 from kvstore import rpc
-from kvstore.client.client import Client
+from kvstore.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import NotFound
 from kvstore.client.task_ids import is_chosen, is_generated

@@ -7,10 +7,10 @@ from contextvars import ContextVar
 from functools import cached_property
 from typing import Any, Final, ParamSpec, TypeVar, Unpack
 
+from kvstore.client import Client
 from kvstore.client import txn as ops
 from kvstore.client.blocking import loop_thread
 from kvstore.client.calls.idempotency import NO_LIMITS, Limits
-from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
 from kvstore.client.task_ids import is_generated

@@ -7,7 +7,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, cast, final
 
-from kvstore.client.client import Client
+from kvstore.client import Client
 from kvstore.client.errors import ClientError, Unavailable
 from kvstore.client.logs import warn
 from kvstore.errors import Code

@@ -6,8 +6,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Generic, TypeVar, cast, final
 
-from kvstore.client import txn
-from kvstore.client.client import Client
+from kvstore.client import Client, txn
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger, warn

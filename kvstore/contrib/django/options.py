@@ -6,7 +6,7 @@ from typing import Any, Final, cast, final
 
 from django.core.exceptions import ImproperlyConfigured
 
-from kvstore.client.client import Client
+from kvstore.client import Client
 from kvstore.client.durations import duration_ms
 from kvstore.common.client_urls import default_endpoints
 from kvstore.common.reserved import DJANGO_KEYS

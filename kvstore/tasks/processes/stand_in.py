@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
-from kvstore.client.client import Client
+from kvstore.client import Client
 from kvstore.client.errors import ClientError
 from kvstore.client.tasks.work import WorkStream
 

@@ -19,7 +19,7 @@ import sys
 import kvstore.client
 
 async def main():
-    async with kvstore.client.client.ShortLivedClient(sys.argv[1], timeout=60, dial_timeout=60) as client:
+    async with kvstore.client.client.Client(sys.argv[1], timeout=60, dial_timeout=60) as client:
         await client.get("key")
 
 asyncio.run(main())
