@@ -538,4 +538,6 @@ class _Link:
             self._has_warned_of_outage = True
             logger.warning("%s. This has lasted for %.0f s. %s", text, OUTAGE_SECONDS, OUTAGE_ADVICE)
         elif is_new:
-            logger.info(text)
+            # A peer that restarts is ordinary, but a bad certificate needs an operator. gRPC has no code for it.
+            is_bad_certificate = "certificate" in trouble.lower()
+            logger.log(logging.WARNING if is_bad_certificate else logging.INFO, text)

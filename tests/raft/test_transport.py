@@ -373,6 +373,9 @@ async def test_grpc_warns_once_of_each_outage_with_its_cause_and_advice(caplog: 
         link._set_up(True)
         link._set_up(False)
 
+    link._report(link.url, "Ssl handshake failed: CERTIFICATE_VERIFY_FAILED", refused=False)
+    assert "CERTIFICATE_VERIFY_FAILED" in caplog.messages[-1]
+
 
 async def test_grpc_port_in_use_raises_an_oserror_with_the_address() -> None:
     with socket.socket() as taken:

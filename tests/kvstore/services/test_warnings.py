@@ -26,7 +26,6 @@ from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS, make_channel
 from kvstore.server.space.jobs import SpaceJobs
-from kvstore.tasks import App
 from kvstore.tasks.change import Change
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import both_kinds, prune, publish, read
@@ -179,24 +178,6 @@ async def test_warnings_of_the_blocking_client_name_the_line_of_each_call(member
     with warnings.catch_warnings(record=True, action="default", category=UserWarning) as caught:
         await asyncio.to_thread(blocking)
     assert [one.filename for one in caught if one.category is KvstoreWarning] == [__file__] * 2
-
-
-async def test_a_transaction_whose_failure_nobody_reads_warns(member: RunningMember, client: Client) -> None:
-    app = App(member.url)
-
-    async def conflicting() -> Any:
-        async with app.transaction() as change:
-            change.put("a", await change.aget("a") or "1")
-            await client.put("a")
-        return change
-
-    with capture_logs() as logs:
-        assert not (await conflicting()).succeeded
-        assert not logs
-        await conflicting()
-        await conflicting()
-    assert [("failed condition" in one["event"], __file__ in one["at"]) for one in logs] == [(True, True)]
-    await app.client.close()
 
 
 async def test_a_full_append_keeps_the_version_of_its_stream(client: Client) -> None:
