@@ -176,7 +176,7 @@ class Applier:
         has_changes = group.current_revision > self._store.current_revision
         group.tasks = self.tasks.flush()
         group.write_receipts = self.receipts.rows.write
-        group.has_subscriptions = bool(self.tasks.ledger.sources)
+        group.has_subscriptions = bool(self.tasks.ledger.subscriptions)
         await fail_async("applyBeforeCommit")
         await group.settle()
 

@@ -82,7 +82,7 @@ class Tasks:
         self._rows = TaskRows(store)
         self.lifecycle = Lifecycle(self._rows)
         self.ledger = self.lifecycle.ledger
-        store.quotas.subscriptions = lambda: self.ledger.sources
+        store.quotas.subscriptions = lambda: self.ledger.subscriptions
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
         self._is_announced = False  # whether `announce` has reported the current write group
@@ -117,7 +117,7 @@ class Tasks:
         self.lifecycle.has_index = group.feature_level >= schema.LEVEL_TASK_INDEX
         self.lifecycle.has_finished_limit = group.feature_level >= schema.LEVEL_FINISHED_LIMIT
         if self.lifecycle.has_isolation:
-            self.ledger.limit(STARTS_MAX, RUNNING_MAX)
+            self.ledger.set_limits(STARTS_MAX, RUNNING_MAX)
 
     def definition(self, id_: str) -> bytes:
         """Return the encoded Task of an unfinished task, even one that the current write group has created."""
@@ -148,7 +148,7 @@ class Tasks:
         if self.ledger.assigned and not self._is_announced:
             self._is_announced = True
             # Leave out tasks that finished within this write group, since they may be deleted already.
-            running = self.ledger.held
+            running = self.ledger.running
             self.ledger.assigned = [delivery for delivery in self.ledger.assigned if delivery.number in running]
             for notify in self.on_assigned:
                 notify(self.ledger.assigned)
@@ -273,7 +273,7 @@ class Tasks:
 
 
 def _set_queue(tasks: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
-    row = tasks.ledger.touch(request.name)
+    row = tasks.ledger.edit_queue(request.name)
     if request.HasField("paused"):
         row.paused = request.paused
     if request.HasField("concurrency"):

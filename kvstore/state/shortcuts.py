@@ -348,7 +348,7 @@ def _try_complete(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> b
             return appends.append(tasks, attempt, head, request, now).SerializeToString()
         return None
 
-    if attempts.held_attempt(tasks, request.id, request.token) is None:
+    if attempts.current_attempt(tasks, request.id, request.token) is None:
         return None
     unread_signals = attempts.finish(tasks, request, now)
     if not unread_signals:

@@ -106,7 +106,7 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
     tasks = [Task(id=str(number), queue="w", is_workflow="append" in carry.__name__) for number in range(3 * ENTRIES)]
     worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
     await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
-    attempts = list(state.applier.tasks.ledger.held.values())
+    attempts = list(state.applier.tasks.ledger.running.values())
     if has_users:
         await enable_auth(state)
     for number in range(1, ENTRIES):

@@ -29,7 +29,7 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
     queues = ledger.queues
     if names is not None:
         queues = {name: queues[name] for name in names if name in queues}
-    sources = [ledger.sources[name] for name in queues if name in ledger.sources]  # the queues' subscriptions
+    sources = [ledger.subscriptions[name] for name in queues if name in ledger.subscriptions]
 
     tasks: dict[tuple[str, str], float] = {}
     for name, queue in queues.items():
@@ -47,11 +47,11 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
 
     waits = {}
     for name, queue in queues.items():
-        since = ledger.next_since(queue)  # 0 if no task is waiting
+        since = ledger.waiting_since(queue)  # 0 if no task is waiting
         waits[(name,)] = max(0, now - since) / SECOND if since else 0.0
     yield gauges("kvstore_task_wait_seconds", "Seconds that the queue's next task has been waiting.", ("queue",), waits)
 
-    workers = {(name,): queue.listeners for name, queue in queues.items()}
+    workers = {(name,): queue.worker_count for name, queue in queues.items()}
     yield gauges("kvstore_task_workers", "Number of workers that take tasks from the queue.", ("queue",), workers)
     yield counters(
         "kvstore_subscription_gaps_total",

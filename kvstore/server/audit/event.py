@@ -171,7 +171,7 @@ class Event:
 
     def describe(self) -> Description:
         policy = self._policy
-        sources = self._events.server.tasks.ledger.sources
+        sources = self._events.server.tasks.ledger.subscriptions
         find_queue = self._find_queue if policy.names_task else None
         return Description(policy.request_type, self.request, policy.kind, sources, find_queue)
 

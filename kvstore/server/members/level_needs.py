@@ -112,7 +112,7 @@ def _missing_target_error(rows: TaskRows, ledger: Ledger, command: TaskCommand) 
             return NO_TASK
         case "delete_schedule" if not has_schedule(rows, command.delete_schedule.name):
             return NO_SCHEDULE
-        case "complete" if command.complete.token not in ledger.held:  # no running attempt has this fencing token
+        case "complete" if command.complete.token not in ledger.running:  # no running attempt has this fencing token
             return STALE_ATTEMPT
     return None
 

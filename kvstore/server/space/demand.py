@@ -18,7 +18,7 @@ from kvstore.state.draining import is_progress
 from kvstore.state.operations import txn_in
 from kvstore.state.space_cost import op_cost, txn_cost
 from kvstore.state.tasks.admission.ids import id_in_queue, id_to_read
-from kvstore.state.tasks.commands.attempts import held_attempt
+from kvstore.state.tasks.commands.attempts import current_attempt
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import failure_bytes
@@ -146,7 +146,7 @@ def _is_cancelled(rows: TaskRows, id_: str) -> bool:
 
 def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completion: TaskCompleteRequest) -> bool:
     """Add a result or a step, and its follow-up tasks. Returns False if the attempt is over."""
-    attempt = held_attempt(tasks, completion.id, completion.token)
+    attempt = current_attempt(tasks, completion.id, completion.token)
     if attempt is None:
         return False
 
@@ -169,7 +169,7 @@ def _add_failure(demand: Demand, tasks: Lifecycle, command: TaskCommand) -> None
         return
 
     failure = command.fail
-    attempt = held_attempt(tasks, failure.id, failure.token)
+    attempt = current_attempt(tasks, failure.id, failure.token)
     stores_error = not failure.is_released or failure.HasField("delay_ms")
     if attempt is not None and stores_error:
         demand.queues[attempt.queue] += len(failure.error.encode())

@@ -123,7 +123,7 @@ class SubscriptionRetention:
         """
         store = self._replica.store
         unregistered_offsets = await unregistered(store, self._ledger)
-        examined_ids = {queue: source.id for queue, source in self._ledger.sources.items()}
+        examined_ids = {queue: source.id for queue, source in self._ledger.subscriptions.items()}
         examined = await self._examine(examined_ids, due.raised(store.horizon), LOOKAHEAD, floor)
         holds = [Hold(progress.needed, *progress.bounds, progress.source.name) for progress in examined]
         await self.prefixes.choose(holds, due, floor, prefix_bytes)
@@ -152,7 +152,7 @@ class SubscriptionRetention:
     def _unexamined_holds(self, examined_ids: dict[str, int]) -> list[Hold]:
         """Keep everything after the offset of each subscription that was created or moved during the examination."""
         holds = []
-        for queue, source in self._ledger.sources.items():
+        for queue, source in self._ledger.subscriptions.items():
             if examined_ids.get(queue) != source.id:
                 revision = resume_revision(source, offset_of(self._replica.store, source))
                 holds.append(Hold(revision, *range_bounds(source.key, source.range_end), source.name))
@@ -163,7 +163,7 @@ class SubscriptionRetention:
 
         Unread messages do not delay these limits.
         """
-        sources = self._ledger.sources
+        sources = self._ledger.subscriptions
         horizon = starts.raised(self._replica.store.horizon)
         # `starts` gives revision 0 to every subscription that is not confined to one of its topics.
         queues = [queue for queue, source in sources.items() if _first_revision(starts, source)]
@@ -186,7 +186,7 @@ class SubscriptionRetention:
         # The loop also examines the subscriptions that are created or moved while it runs.
         seen: set[tuple[str, int]] = set()
         while True:
-            unseen = [source for source in self._ledger.sources.values() if (source.name, source.id) not in seen]
+            unseen = [source for source in self._ledger.subscriptions.values() if (source.name, source.id) not in seen]
             if not unseen:
                 break
             for source in unseen:
@@ -236,7 +236,7 @@ class SubscriptionRetention:
                     await self._record_checks(examined, due=horizon, horizon=horizon)
                 else:
                     await self._move_groups(examined, horizon)
-        source = self._ledger.sources.get(queue)
+        source = self._ledger.subscriptions.get(queue)
         if source is not None and self.is_behind(source):
             raise CHANGED.fresh()
 
@@ -278,8 +278,8 @@ class SubscriptionRetention:
 
         examined: list[_Progress] = []
         for queue in sorted(queues):
-            if queue in self._ledger.sources:
-                examined.append(self._initial_progress(self._ledger.sources[queue]))
+            if queue in self._ledger.subscriptions:
+                examined.append(self._initial_progress(self._ledger.subscriptions[queue]))
             await budget.pause_if_spent()
 
         searches = [progress.search for progress in examined if progress.resumes_before(due)]

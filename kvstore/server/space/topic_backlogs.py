@@ -75,7 +75,7 @@ class TopicBacklogs:
         if not prefixes:
             return []
         offsets = []
-        for source in list(self._replica.tasks.ledger.sources.values()):
+        for source in list(self._replica.tasks.ledger.subscriptions.values()):
             if source.kind != Change.DELETE and any(may_read(source, prefix) for prefix in prefixes):
                 offsets.append(_Offset(source, self._first_unread(source)))
             await budget.pause_if_spent()

@@ -138,7 +138,7 @@ class TaskClock:
         ledger = self._tasks.ledger
         timers = self._timers(now)
         rows = TaskRows(self._replica.store)
-        due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
+        due = TasksDue(tokens=self._timed_out(now), queues=ledger.unblocked_queues(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
         reserved_sizes: list[int] = []
 

@@ -324,7 +324,7 @@ def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
     check_name("the name of a queue", request.name)
     if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
         raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
-    source = ledger.sources.get(request.name)
+    source = ledger.subscriptions.get(request.name)
     is_ordered = source is not None and source.is_ordered
     sets_limit = bool(request.rate or request.concurrency)
     if is_ordered and sets_limit:

@@ -51,7 +51,7 @@ class Search:
         self._queue = queue
         self._budget = self._view.budget()
         self._states = [stored for stored in _STORED_STATES if state in (_ANY_STATE, stored % index.PRUNABLE)]
-        self._running = list(ledger.held.values()) if state in (_ANY_STATE, RUNNING) else []
+        self._running = list(ledger.running.values()) if state in (_ANY_STATE, RUNNING) else []
 
         # A queue that has drained leaves many deleted rows behind. Its counts tell when to stop looking for rows.
         self._counts: dict[int, dict[str, int]] = {WAITING: {}, DELAYED: {}}

@@ -402,5 +402,5 @@ def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
         delayed=queue.row.delayed,
         running=queue.running,
         dead=queue.row.dead,
-        workers=queue.listeners,
+        workers=queue.worker_count,
     )

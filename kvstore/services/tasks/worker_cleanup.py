@@ -67,7 +67,7 @@ class WorkerCleanup:
 
         ledger = self._server.tasks.ledger
         for holder in list(ledger.workers.values()):
-            is_active = bool(holder.row.capacity or holder.held)
+            is_active = bool(holder.row.capacity or holder.attempts)
             if is_active and holder.row.user:
                 who = Identity(holder.row.user, table.revision)
                 if refuse_taking_tasks_isolated(table, holder.all_queues, who, ledger) is not None:
@@ -82,19 +82,19 @@ class WorkerCleanup:
 
     def _reassign_unless_reconnected(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
-        if holder is not None and holder.held:
+        if holder is not None and holder.attempts:
             self._propose_close(worker, stream, lambda: None, is_gone=True)
 
     def _release(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
         if holder is None:
             return
-        for token, delivery in list(holder.held.items()):
+        for token, delivery in list(holder.attempts.items()):
             self._release_attempt(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
 
     def _release_attempt(self, request: pb.TaskFailRequest) -> None:
         def is_running() -> bool:
-            return request.token in self._server.tasks.ledger.held
+            return request.token in self._server.tasks.ledger.running
 
         self._propose_until_applied(pb.TaskCommand(fail=request), is_running, then=lambda: None)
 

@@ -208,7 +208,7 @@ class WorkerStream:
         holder = self._workers.cleanup.holder(self._worker, self._stream_id)
         # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
         if holder is not None and self._is_active:
-            self.cancel([token for token in tokens if token not in holder.held])
+            self.cancel([token for token in tokens if token not in holder.attempts])
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
         try:
@@ -296,7 +296,7 @@ class WorkerStream:
 
     def _held_by_token(self) -> dict[int, Delivery]:
         holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        return {} if holder is None else holder.held
+        return {} if holder is None else holder.attempts
 
     # Permissions
 
@@ -331,7 +331,7 @@ class WorkerStream:
         self._unsent.extend([delivery.number for delivery in deliveries])
         # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
         if len(self._unsent) > 2 * CAPACITY_MAX:
-            self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.held])
+            self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.running])
         # Check here as well as in `tick`, since a consumer group may be created and deleted between two ticks.
         self._report_deleted_groups()
         self._send_unsent(encoder)
@@ -346,7 +346,7 @@ class WorkerStream:
     def _send_some(self, encoder: AttemptEncoder) -> None:
         store = self._server.store
         holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        attempts = {} if holder is None else holder.held
+        attempts = {} if holder is None else holder.attempts
         who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
         queues = () if holder is None else holder.queues
         ledger = self._server.tasks.ledger
@@ -384,7 +384,7 @@ class WorkerStream:
         Older clients would mistake a NOT_FOUND error for an expired lease, so a normal response is sent instead.
         """
         holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        sources = self._server.tasks.ledger.sources
+        sources = self._server.tasks.ledger.subscriptions
         if not (sources or self._subscription_queues):
             return
         before = self._subscription_queues
@@ -399,7 +399,7 @@ class WorkerStream:
         """
         ledger = self._server.tasks.ledger
         for name in self._subscription_queues:
-            if ledger.sources[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
+            if ledger.subscriptions[name].is_ordered and ledger.queues[name].row.paused != self._is_paused:
                 self._is_paused = ledger.queues[name].row.paused
                 self._send(pb.TaskWorkResponse(is_paused=self._is_paused))
 

@@ -52,7 +52,7 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, next_revision
 from kvstore.state.topics.gaps import row_after
-from kvstore.state.topics.quotas import exceeded, limits_of
+from kvstore.state.topics.quotas import first_exceeded_quota, limits_of
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
 log = structlog.get_logger(__name__)
@@ -244,7 +244,7 @@ class Dispatcher:
     def _needs_messages(self) -> bool:
         """Whether the group has consumers, no message is ready for them, and few are blocked or delayed."""
         queue = self._ledger.queues.get(self._queue)
-        if queue is None or not queue.listeners or queue.row.waiting:
+        if queue is None or not queue.worker_count or queue.row.waiting:
             return False
         deferred = min(sum(self._deferred_counts.values()), queue.row.behind)  # a stuck key must not stop the others
         return queue.row.behind + queue.row.delayed - deferred < CROWDED_WINDOW
@@ -259,11 +259,11 @@ class Dispatcher:
         if not store.quotas.prefixes or queue is None or store.feature_level < schema.LEVEL_TASK_INDEX:
             return False
         limits = limits_of(QuotaChanges(store.quotas), self._queue)
-        if limits and not queue.listeners:
+        if limits and not queue.worker_count:
             return True
 
         was_over = self._is_over_quota
-        self._is_over_quota = exceeded(self._ledger, limits) is not None
+        self._is_over_quota = first_exceeded_quota(self._ledger, limits) is not None
         if self._is_over_quota and not was_over:
             log.warning(
                 "dispatch waits because dead letters exceed their quota; retry or delete them, or raise the quota",
@@ -307,7 +307,7 @@ class Dispatcher:
         previous_size = self._size_at_last_poll
         self._size_at_last_poll = fed(self._ledger, self._queue)
         self._polls_to_skip = max(self._polls_to_skip - 1, 0)
-        if queue is None or not queue.listeners:
+        if queue is None or not queue.worker_count:
             return
         self.wake_if_room()  # a quota may have been raised, or freed by another subscription
         if not previous_size or self._polls_to_skip:

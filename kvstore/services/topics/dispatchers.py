@@ -44,13 +44,13 @@ class Dispatchers:
         """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
         ledger = self._server.tasks.ledger
         leads = self._server.leads
-        changed = ledger.changed_sources
-        ledger.changed_sources = set()
+        changed = ledger.changed_subscriptions
+        ledger.changed_subscriptions = set()
         if leads != self._leads:
             self._leads = leads
-            changed = {*ledger.sources, *self._dispatchers}
+            changed = {*ledger.subscriptions, *self._dispatchers}
         for queue in sorted(changed):
-            source = ledger.sources.get(queue)
+            source = ledger.subscriptions.get(queue)
             # An ordered subscriber reads the history itself.
             if leads and source is not None and not source.is_ordered:
                 self._start(queue, source.id)
@@ -73,7 +73,7 @@ class Dispatchers:
             task.cancel()
 
     def _on_events(self, events: TaskEvents) -> None:
-        if self._dispatchers or self._server.tasks.ledger.sources:
+        if self._dispatchers or self._server.tasks.ledger.subscriptions:
             self._update()
         # Wake the dispatchers whose full queues have changed, and those that wait for a certain message to finish.
         if self._shared.full:
@@ -89,7 +89,7 @@ class Dispatchers:
         retry_seconds = RETRY_SECONDS
         retention = self._server.history.subscriptions
         while True:
-            source = self._server.tasks.ledger.sources.get(queue)
+            source = self._server.tasks.ledger.subscriptions.get(queue)
             # A subscription gets a new id with each change, and `_update` then starts another dispatcher.
             if source is None or source.id != id_:
                 return

@@ -60,7 +60,7 @@ class LagMeter:
         store = self._server.store
         ledger = self._server.tasks.ledger
         sources = {source.name: source for source in await unregistered(store, ledger)}
-        sources.update({source.name: source for source in ledger.sources.values()})
+        sources.update({source.name: source for source in ledger.subscriptions.values()})
         self._counts = {name: count for name, count in self._counts.items() if name in sources}
 
         subscriptions: list[Subscription] = []

@@ -155,7 +155,7 @@ class SubscriptionService:
         return self._server.store.feature_level >= schema.LEVEL_DELIVERY
 
     def _existing(self, name: str) -> Subscription | None:
-        return self._server.tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + name)
+        return self._server.tasks.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + name)
 
     def _is_unregistered(self, name: str) -> bool:
         return self._existing(name) is None and stored_offset(self._server.store, name) is not None
@@ -285,7 +285,7 @@ class SubscriptionService:
         queue = SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
             check(refuse_taking_tasks_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
-        source = ledger.sources.get(queue)
+        source = ledger.subscriptions.get(queue)
         if source is None or not source.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
 

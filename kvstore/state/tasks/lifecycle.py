@@ -121,18 +121,18 @@ class Lifecycle:
         """Enqueue the successors of finished tasks with an ordering key, and assign waiting tasks to workers."""
         if self.gone:
             self._release_successors(now)
-        self.ledger.match(now)
+        self.ledger.assign_waiting(now)
 
     def _release_successors(self, now: int) -> None:
         for delivery in self.gone:  # the list grows during the loop, since `end` appends each cancelled successor
-            following = self.ledger.next_turn(delivery)
+            following = self.ledger.pass_to_successor(delivery)
             if following is None:
                 continue
             if following.task.is_cancelled:
                 self.ledger.withdraw(following)
                 self.end(following, CANCELLED, now)
             else:
-                self.ledger.offer(following, now)
+                self.ledger.enqueue(following, now)
         self.gone.clear()
 
     # -- creating ------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class Lifecycle:
                 return task.id
             running = self.ledger.find(task.id)
             if running is not None:
-                self.end(self.ledger.settle(running.number), CANCELLED, now)
+                self.end(self.ledger.unassign(running.number), CANCELLED, now)
             end = read_end(self.rows, task.id)
             assert end is not None, f"the cancelled task {task.id} has no end"
             self.remove(read_task(self.rows, task.id), end, now)
@@ -281,9 +281,9 @@ class Lifecycle:
     def enter(self, delivery: Delivery, now: int) -> None:
         """Pass a delivery to the ledger, behind the earlier tasks with its ordering key."""
         if delivery.order:
-            self.ledger.line_up(delivery, now)
+            self.ledger.enqueue_in_order(delivery, now)
         else:
-            self.ledger.offer(delivery, now)
+            self.ledger.enqueue(delivery, now)
 
     def set_timer(self, time: int, kind: bytes, id_: str) -> int:
         """Store a timer, and return its number."""
@@ -296,7 +296,7 @@ class Lifecycle:
     def attempt_failed(
         self, delivery: Delivery, error: str, now: int, *, is_final: bool = False, delay_ms: int | None = None
     ) -> "TaskState.ValueType":
-        """Schedule a retry of a failed attempt, or finish the task. Call `Ledger.settle` for the attempt first."""
+        """Schedule a retry of a failed attempt, or finish the task. Call `Ledger.unassign` for the attempt first."""
         task = read_options(self.rows, delivery.item)
         if delivery.task.is_cancelled:
             return self.end(delivery, CANCELLED, now, error=error)
@@ -309,7 +309,7 @@ class Lifecycle:
         if delay_ms is None:
             delay_ms = backoff_ms(task, counted_attempts)
         delivery.at = now + delay_ms * MILLISECOND
-        self.ledger.offer(delivery, now)
+        self.ledger.enqueue(delivery, now)
         return DELAYED
 
     def set_error(self, delivery: Delivery, error: str) -> None:
@@ -364,7 +364,7 @@ class Lifecycle:
             self.index_end(queue, id_, end, is_kept=has_options and bool(options.keep_ms))
         self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:
-            self.ledger.touch(queue).dead += 1
+            self.ledger.edit_queue(queue).dead += 1
         if state != DONE:
             self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
@@ -456,7 +456,7 @@ class Lifecycle:
         elif delivery.task.is_suspended:
             self.ledger.withdraw(delivery)
             delivery.at = 0
-            self.ledger.offer(delivery, now)
+            self.ledger.enqueue(delivery, now)
 
     def _notify_parent(self, id_: str, parent: TaskParent, end: TaskEnd) -> None:
         """Copy the outcome of a child to its parent's journal."""
@@ -553,7 +553,7 @@ class Lifecycle:
         self.ledger.totals.bytes -= len(end.result) + end.error_size
         self.unindex_end(task.queue, task.id, end)
         if end.state == FAILED:
-            self.ledger.touch(task.queue).dead -= 1
+            self.ledger.edit_queue(task.queue).dead -= 1
         if end.state != DONE:
             self.rows.put(UNSUCCESSFUL + task.id.encode(), None)
 

@@ -16,7 +16,7 @@ _ID_TAG: Final = b"\x0a"  # of Task.id, which is the first field
 def dispatch(tasks: Lifecycle, command: TasksFeed, now: int) -> None:
     """Advance a consumer group's offset, and turn the changes up to there into tasks. Raises KvError."""
     # Clearing, deferred keys and the definitions of ordered subscriptions exist from LEVEL_DELIVERY on.
-    source = tasks.ledger.sources.get(command.queue) if tasks.has_delivery else None
+    source = tasks.ledger.subscriptions.get(command.queue) if tasks.has_delivery else None
     if source is not None:
         is_closed = source.is_ordered or tasks.ledger.queues[command.queue].row.clearing != ""
         # `deferrals` is the version of the list of deferred keys, whose messages the leader has put off until later.
@@ -70,10 +70,10 @@ def _create_messages(tasks: Lifecycle, command: TasksFeed, template: Task, now: 
             unordered.append(id_)
             continue
         if unordered:
-            tasks.ledger.offer_new(queue, unordered, run_timeout_ms, now)
+            tasks.ledger.enqueue_new(queue, unordered, run_timeout_ms, now)
             unordered = []
         tasks.enter(Delivery(queue=queue, item=id_, hold_ms=run_timeout_ms, order=order, at=now), now)
 
-    tasks.ledger.offer_new(queue, unordered, run_timeout_ms, now)
+    tasks.ledger.enqueue_new(queue, unordered, run_timeout_ms, now)
     tasks.ledger.totals.bytes += size + count * TASK_BYTES
     tasks.ledger.queues[queue].submitted += count

@@ -65,10 +65,10 @@ def has_open_gap(subscription: Subscription, offset: Place) -> bool:
 def apply_checks(tasks: Lifecycle, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
     for check in command.checks:
-        subscription = tasks.ledger.sources.get(check.queue)
+        subscription = tasks.ledger.subscriptions.get(check.queue)
         if subscription is None or (subscription.id, subscription.gaps) != (check.id, check.gaps):
             continue
-        if tasks.ledger.touch(check.queue).clearing:
+        if tasks.ledger.edit_queue(check.queue).clearing:
             continue
         if check.HasField("checked"):
             _advance(tasks, subscription, check, now)

@@ -63,7 +63,7 @@ async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
         suffix = kv.key.removeprefix(SUBSCRIPTION_KEYS)
         name = suffix.decode(errors="replace")
         is_valid_name = name != "" and name.encode() == suffix  # the round trip fails for invalid UTF-8
-        if is_valid_name and SUBSCRIPTION_QUEUE + name not in ledger.sources:
+        if is_valid_name and SUBSCRIPTION_QUEUE + name not in ledger.subscriptions:
             subscriptions.append(Subscription(name=name, is_ordered=True, place=offset))
     return subscriptions
 

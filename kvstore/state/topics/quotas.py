@@ -39,7 +39,7 @@ async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], budget: Budget) -
         return {}
     sizes = {prefix: dead_letter_bytes(ledger, prefix) for prefix in prefixes}
     lengths = {len(prefix) for prefix in prefixes}
-    queues = [ledger.queues[name] for name in ledger.sources]
+    queues = [ledger.queues[name] for name in ledger.subscriptions]
     for queue in queues:
         messages = queue.row.waiting + queue.row.behind + queue.row.delayed + queue.running
         key = permission_key(queue.name)
@@ -51,7 +51,7 @@ async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], budget: Budget) -
     return sizes
 
 
-def exceeded(ledger: Ledger, limits: list[PrefixQuota], added: int = 0) -> PrefixQuota | None:
+def first_exceeded_quota(ledger: Ledger, limits: list[PrefixQuota], added: int = 0) -> PrefixQuota | None:
     """Return a quota whose limit the dead letters exceed, with `added` more bytes."""
     for quota in limits:
         if dead_letter_bytes(ledger, quota.prefix) + added > quota.max_bytes:
@@ -73,7 +73,7 @@ def check_command(ledger: Ledger, quotas: QuotaChanges, command: TaskCommand) ->
 
 
 def _check_subscription(ledger: Ledger, quotas: QuotaChanges, queue: str) -> None:
-    if queue in ledger.sources:
+    if queue in ledger.subscriptions:
         return
     for quota in limits_of(quotas, queue):
         if is_backlog_full(quota):
@@ -81,7 +81,7 @@ def _check_subscription(ledger: Ledger, quotas: QuotaChanges, queue: str) -> Non
 
 
 def _check_dead_letter(ledger: Ledger, quotas: QuotaChanges, queue: str) -> None:
-    quota = exceeded(ledger, limits_of(quotas, queue))
+    quota = first_exceeded_quota(ledger, limits_of(quotas, queue))
     if quota is not None:
         quotas.count_refusal(quota.prefix)
         reason = f"the dead letters of {shown_prefix(quota.prefix)} exceed its quota of {quota.max_bytes} bytes"
@@ -89,7 +89,7 @@ def _check_dead_letter(ledger: Ledger, quotas: QuotaChanges, queue: str) -> None
 
 
 def _check_large_result(ledger: Ledger, quotas: QuotaChanges, token: int) -> None:
-    attempt = ledger.held.get(token)
+    attempt = ledger.running.get(token)
     if attempt is None or not is_subscription(attempt.queue):
         return
     # The outcome of a message is kept for a minute without counting towards the quota, so it must be small.
@@ -98,10 +98,10 @@ def _check_large_result(ledger: Ledger, quotas: QuotaChanges, token: int) -> Non
 
 
 def _cut_long_error(ledger: Ledger, quotas: QuotaChanges, failure: TaskFailRequest) -> None:
-    attempt = ledger.held.get(failure.token)
+    attempt = ledger.running.get(failure.token)
     if attempt is None or not is_subscription(attempt.queue):
         return
     # The errors of messages that await a retry are not counted, so assume that all are as long as this one.
     uncounted_bytes = ledger.queues[attempt.queue].row.delayed * len(failure.error.encode())
-    if exceeded(ledger, limits_of(quotas, attempt.queue), uncounted_bytes):
+    if first_exceeded_quota(ledger, limits_of(quotas, attempt.queue), uncounted_bytes):
         failure.error = f"(cut, because the subscription is above its quota) {failure.error[-SHORT_ERROR_LENGTH:]}"

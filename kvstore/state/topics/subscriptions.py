@@ -65,7 +65,7 @@ async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSet
         return _EMPTY_RESPONSE
 
     requested = request.subscription
-    existing = tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + requested.name)
+    existing = tasks.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + requested.name)
     has_offset_key = stored_offset(group, requested.name) is not None
     # Older clients create an ordered subscription just by writing its offset key, without a definition.
     is_ordered = requested.is_ordered or has_offset_key
@@ -181,7 +181,7 @@ def _store(ledger: Ledger, source: Subscription, request: TaskSetSubscriptionReq
     source.id = ledger.next_number()
     if request.request_id:
         source.set_by = request.request_id
-    ledger.set_source(SUBSCRIPTION_QUEUE + source.name, source)
+    ledger.set_subscription(SUBSCRIPTION_QUEUE + source.name, source)
 
 
 def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
@@ -213,7 +213,7 @@ async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) ->
     """Delete a subscription. The member that serves the request then discards the dead letters. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + name
     ledger = tasks.ledger
-    existing = ledger.sources.get(queue)
+    existing = ledger.subscriptions.get(queue)
     if existing is None:
         if not tasks.has_delivery or stored_offset(group, name) is None:
             raise NO_SUBSCRIPTION.fresh()
@@ -222,7 +222,7 @@ async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) ->
 
     if existing.is_ordered and tasks.has_delivery:
         await _delete_ordered_keys(group, name)
-    ledger.set_source(queue, None)
+    ledger.set_subscription(queue, None)
     if tasks.has_delivery:
         begin_clearing(tasks, queue, group.entry_time)
 
@@ -237,7 +237,7 @@ async def _delete_ordered_keys(group: WriteGroup, name: str) -> None:
 def add_dead_letter(tasks: Lifecycle, request: TaskAddDeadLetterRequest, now: int) -> None:
     """Create a dead letter for a change of an ordered subscription. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + request.name
-    source = tasks.ledger.sources.get(queue)
+    source = tasks.ledger.subscriptions.get(queue)
     if source is None or not source.is_ordered or source.id != request.id:
         raise CHANGED.fresh()
 
@@ -259,7 +259,7 @@ def add_dead_letter(tasks: Lifecycle, request: TaskAddDeadLetterRequest, now: in
 def check_consumer(ledger: Ledger, group: WriteGroup, request: TaskWorkRequest) -> None:
     """Raise KvError if a worker joins the queue of an ordered subscription without being one of its subscribers."""
     for queue in request.queues:
-        source = ledger.sources.get(queue)
+        source = ledger.subscriptions.get(queue)
         if source is None or not source.is_ordered:
             continue
         # A worker's id is its lease, and a subscriber's lock key ends with its lease in hex.

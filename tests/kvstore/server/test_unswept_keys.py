@@ -55,4 +55,4 @@ async def test_revoked_subscription_offset_retains_no_messages_in_a_snapshot(mem
 async def test_a_topic_exists_although_its_first_keys_are_revoked(member):
     async with Client(member.url) as client:
         await client.set_subscription("mail", topic=TOPIC)
-    assert [source.name for source in member.server.tasks.ledger.sources.values()] == ["mail"]
+    assert [source.name for source in member.server.tasks.ledger.subscriptions.values()] == ["mail"]

@@ -195,7 +195,7 @@ async def test_rate_limited_acknowledgement_does_not_use_up_an_attempt(
         done = asyncio.create_task(messages.done(message, [txn.put("sent", "")]))
         await until(lambda: sum(server.user_quotas.rate_limited.values()) > refused)
         # Wait until the attempt's run timeout is suspended.
-        await until(lambda: not any(one.at for one in server.tasks.ledger.held.values()))
+        await until(lambda: not any(one.at for one in server.tasks.ledger.running.values()))
         await client.remove_user_quota("*")
         assert await done
 
@@ -225,7 +225,7 @@ async def test_dead_letters_are_exempt_only_up_to_twice_the_quota(member: Runnin
     await publish(client, range(1))
     async with client.subscribe("mail", topic="orders", retries=1) as messages:
         change, quota = await anext(aiter(messages)), member.server.quota
-        source = member.server.tasks.ledger.sources["kvstore/subscription/mail"]
+        source = member.server.tasks.ledger.subscriptions["kvstore/subscription/mail"]
         request = TaskAddDeadLetterRequest(name="mail", id=source.id, place={"revision": change.revision}, key=b"k")
         quota.flag, quota.tight = quota.stored_bytes // 2, True
         with pytest.raises(NoSpace):

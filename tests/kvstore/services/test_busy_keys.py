@@ -32,7 +32,7 @@ async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 def source(member: RunningMember) -> Subscription:
-    return member.server.tasks.ledger.sources[QUEUE]
+    return member.server.tasks.ledger.subscriptions[QUEUE]
 
 
 async def publish(client: Client, key: str, numbers: range) -> None:

@@ -242,10 +242,10 @@ async def test_both_kinds_of_subscription_work_while_a_member_runs_an_older_rele
     member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     async with client.subscribe("view", topic="orders.*", from_revision=3) as opened:
         assert await take(opened, aiter(opened), 2) == [2, 3]
-    assert not member.server.tasks.ledger.sources
+    assert not member.server.tasks.ledger.subscriptions
     with pytest.raises(Unimplemented, match="upgrade all members"):
         await client.subscribe("view", topic="orders.*", retries=1).__aenter__()
     await client.set_subscription("mail", topic="orders.eu", retries=7, run_timeout=1)
     await client.set_subscription("mail", run_timeout=0)
-    [source] = member.server.tasks.ledger.sources.values()
+    [source] = member.server.tasks.ledger.subscriptions.values()
     assert [field.name for field, _ in source.ListFields()][3:] == ["pattern", "kind", "retries", "place", "id"]

@@ -59,7 +59,7 @@ async def fill(member, client):
         task.waits_for = int(number % 11 == 0)
         task.payload = b"x" * rng.choice([0, 500])
         ids += (await client.tasks.submit([task])).ids
-        held = [(one.item, one.number) for one in member.server.tasks.ledger.held.values()]
+        held = [(one.item, one.number) for one in member.server.tasks.ledger.running.values()]
         if held and number % 2:
             await rng.choice([client.tasks.complete, client.tasks.complete, client.tasks.fail])(*rng.choice(held))
         if number % 9 == 0:
@@ -205,7 +205,7 @@ async def test_the_start_of_an_attempt_excludes_its_time_in_the_workers_buffer(m
     await command(member, work={"worker": (await client.lease_grant(1000)).id, "queues": ["default"], "capacity": 1})
     await client.tasks.submit([Task(id="t")])
     member.server.clock += 10
-    await client.tasks.complete("t", *member.server.tasks.ledger.held, took_ms=3000)
+    await client.tasks.complete("t", *member.server.tasks.ledger.running, took_ms=3000)
     [status] = (await page(client, newest_first=True)).tasks
     assert (status.started_ms - status.submitted_ms, status.time_ms - status.started_ms) == (7000, 3000)
 

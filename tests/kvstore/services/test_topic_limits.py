@@ -300,7 +300,7 @@ async def test_a_limit_lets_a_consumer_finish_the_message_that_it_holds(
         await publish(client, range(1, 2), key="bob")
         await limiter.drop_messages()
         await prune(member, client)
-        assert not member.server.tasks.ledger.held[message.token].task.is_cancelled
+        assert not member.server.tasks.ledger.running[message.token].task.is_cancelled
         assert await messages.done(message, [txn.increment("handled")])
     assert (await kept(client), gaps(member)) == ([1], 0)
 

@@ -234,7 +234,7 @@ async def test_unread_messages_are_kept_and_gaps_are_exact_below_feature_level_2
         first = await prune(member, client)
         await client.set_subscription("quiet", topic="other", from_revision=2)
         await client.set_subscription("late", topic="orders", from_revision=2)
-        sources = member.server.tasks.ledger.sources
+        sources = member.server.tasks.ledger.subscriptions
         await until(lambda: all(one.place.revision >= first - 1 for one in sources.values() if one.name != "mail"))
         missed = {one.name: one.missed_revision for one in sources.values()}
         assert missed == {"mail": 0, "quiet": 0, "late": first}
@@ -266,7 +266,7 @@ async def test_prefixes_with_quotas_keep_their_unread_messages_and_the_largest_i
         for _ in range(6):
             await client.put("other", bytes(MARK_BYTES))
         revision = await prune(member, client)
-        assert member.server.tasks.ledger.sources["kvstore/subscription/stats"].gaps == gaps_of_stats
+        assert member.server.tasks.ledger.subscriptions["kvstore/subscription/stats"].gaps == gaps_of_stats
         assert gaps_of_stats or (store.horizon.at(b"other") == revision and 0 < history.held_bytes < 3 * MARK_BYTES)
     assert await read(client, kind, 1) == [1]
     await client.tasks.delete_subscription("stats")

@@ -48,4 +48,4 @@ async def prune(member: RunningMember, client: Client, *, unchecked: bool = Fals
 
 
 def gaps(member: RunningMember) -> int:
-    return member.server.tasks.ledger.sources[QUEUE].gaps
+    return member.server.tasks.ledger.subscriptions[QUEUE].gaps

@@ -93,7 +93,7 @@ async def feed_of_two(cluster: Cluster) -> TaskCommand:
     """Create a consumer group with a consumer, and return a command that dispatches two changes with the same key."""
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=Subscription(name="mail", key=b"k")))
     await cluster.work(5, queues=(MAIL, "q"))
-    source = cluster.state.applier.tasks.ledger.sources[MAIL]
+    source = cluster.state.applier.tasks.ledger.subscriptions[MAIL]
     changes = [{"place": {"revision": revision}, "order": b"k"} for revision in (2, 3)]
     return TaskCommand(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
 

@@ -25,7 +25,7 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     ledger = cluster.state.applier.tasks.ledger
 
     async def feed(revisions: range) -> Result:
-        source = ledger.sources[MAIL]
+        source = ledger.subscriptions[MAIL]
         changes = [{"place": {"revision": one}, "order": b"k" * random.randrange(12)} for one in revisions]
         return await cluster.ask(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
 
@@ -73,7 +73,7 @@ async def test_one_timer_request_clears_a_bounded_number_of_messages(
     await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
     for name in "abc":
         await cluster.ask(set_subscription={"subscription": {"name": name, "key": b"k"}})
-        source = ledger.sources[queue := SUBSCRIPTION_QUEUE + name]
+        source = ledger.subscriptions[queue := SUBSCRIPTION_QUEUE + name]
         changes = [{"place": {"revision": one}} for one in range(3 * STEP)]
         await cluster.ask(feed=TasksFeed(queue=queue, id=source.id, after=source.place, changes=changes))
         await cluster.ask(delete_subscription={"name": name})
@@ -86,7 +86,7 @@ async def test_ordered_flag_of_a_subscription_is_ignored_below_its_feature_level
     cluster = Cluster(tmp_path / "s")
     await cluster.ask(set_subscription={"subscription": {"name": "mail", "key": b"k", "is_ordered": True}})
     await cluster.work(queues=(MAIL,))
-    source = cluster.state.applier.tasks.ledger.sources[MAIL]
+    source = cluster.state.applier.tasks.ledger.subscriptions[MAIL]
     await cluster.ask(feed={"queue": MAIL, "id": source.id, "after": source.place, "changes": [{}]})
     assert len(cluster.assigned) == 1
     cluster.state.close()

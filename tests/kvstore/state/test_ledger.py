@@ -51,7 +51,7 @@ class Member:
         return self.ledger
 
     def end(self, now: int) -> None:
-        self.ledger.match(now)
+        self.ledger.assign_waiting(now)
         self.ledger.flush()
         self.assigned += [(one.number, one.item, one.holder) for one in self.ledger.assigned]
         self.ledger.assigned = []
@@ -74,12 +74,12 @@ STEPS = st.lists(
 
 def go_on(ledger: Ledger, gone: Delivery, now: int) -> None:
     """Offer the next delivery with the ordering key of `gone`. Every third item is withdrawn, as if cancelled."""
-    following = ledger.next_turn(gone) if gone.order else None
+    following = ledger.pass_to_successor(gone) if gone.order else None
     while following is not None and int(following.item[1:]) % 3 == 0:
         ledger.withdraw(following)
-        following = ledger.next_turn(following)
+        following = ledger.pass_to_successor(following)
     if following is not None:
-        ledger.offer(following, now)
+        ledger.enqueue(following, now)
 
 
 def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
@@ -89,21 +89,21 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
         delivery = Delivery(queue=step[1], item=f"i{number}", priority=step[2], at=now + (step[3] - 1) * SECOND)
         delivery.order = step[4] and step[1].encode() + step[4]
         if delivery.order:
-            ledger.line_up(delivery, now)
+            ledger.enqueue_in_order(delivery, now)
         else:
-            ledger.offer(delivery, now)
+            ledger.enqueue(delivery, now)
     elif kind == "join":
-        ledger.join(step[1], sorted(step[2]), step[3])
+        ledger.register_worker(step[1], sorted(step[2]), step[3])
     elif kind == "leave" and step[1] in ledger.workers:
-        for delivery in ledger.leave(step[1]):
+        for delivery in ledger.remove_worker(step[1]):
             delivery.at = 0
-            ledger.offer(delivery, now)
-    elif kind == "settle" and ledger.held:
-        tokens = sorted(ledger.held)
-        delivery = ledger.settle(tokens[step[1] % len(tokens)])
+            ledger.enqueue(delivery, now)
+    elif kind == "settle" and ledger.running:
+        tokens = sorted(ledger.running)
+        delivery = ledger.unassign(tokens[step[1] % len(tokens)])
         if step[2]:
             delivery.at = now + SECOND
-            ledger.offer(delivery, now)
+            ledger.enqueue(delivery, now)
         else:
             go_on(ledger, delivery, now)
     elif kind == "withdraw":
@@ -112,7 +112,7 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
             ledger.withdraw(found)
             go_on(ledger, found, now)
     elif kind == "limit":
-        row = ledger.touch(step[1])
+        row = ledger.edit_queue(step[1])
         row.paused, row.concurrency, row.rate = step[2] and step[3] == 0, step[3], step[4]
 
 
@@ -123,9 +123,9 @@ def pass_time(member: Member, now: int) -> None:
         if timer_time(row) <= now:
             member.rows.drop(row)
             assert value[:1] == DELIVERY
-            ledger.due(row, value[1:].decode(), now)
+            ledger.enqueue_delayed(row, value[1:].decode(), now)
     for name in sorted(ledger.queues):
-        ledger.touch(name)
+        ledger.edit_queue(name)
     member.end(now)
 
 
@@ -146,7 +146,7 @@ def check(member: Member, now: int) -> None:
     turns = sorted([one.order for one in deliveries if one.order and not one.is_behind])
     assert turns == sorted({one.order for one in deliveries if one.order}), "of each order, it is the turn of one"
     for holder in ledger.workers.values():
-        assert sorted(holder.held) == sorted([one.number for one in deliveries if one.holder == holder.id])
+        assert sorted(holder.attempts) == sorted([one.number for one in deliveries if one.holder == holder.id])
 
 
 @pytest.mark.parametrize("window", [1, 3, 256])
@@ -187,28 +187,28 @@ def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) ->
         settled = random.choice([0, 5, 100])
         for member in (together, each):
             ledger = member.begin()
-            ledger.limit(starts, held)
-            ledger.join(worker, ["a"], capacity)
+            ledger.set_limits(starts, held)
+            ledger.register_worker(worker, ["a"], capacity)
             ledger.workers[worker].row.reports_starts = reports_starts
             carry_out(ledger, limit, now, step)
-            for token in sorted(ledger.held)[:settled]:
-                ledger.settle(token)
-            ledger.match(now)
+            for token in sorted(ledger.running)[:settled]:
+                ledger.unassign(token)
+            ledger.assign_waiting(now)
             if member is together:
-                ledger.offer_new("a", items, hold_ms, now)
+                ledger.enqueue_new("a", items, hold_ms, now)
             else:
                 for item in items:
-                    ledger.offer(Delivery(queue="a", item=item, hold_ms=hold_ms), now)
+                    ledger.enqueue(Delivery(queue="a", item=item, hold_ms=hold_ms), now)
             member.end(now)
         assert (together.rows, together.assigned) == (each.rows, each.assigned)
-        assert together.ledger.held == each.ledger.held
+        assert together.ledger.running == each.ledger.running
 
 
 def test_deliveries_are_assigned_by_priority_then_by_age() -> None:
     member = Member(restarts=False)
     for number, priority in enumerate([0, 5, 0, 255, 5]):
-        member.ledger.offer(Delivery(queue="q", item=f"i{number}", priority=priority), 1)
-    member.ledger.join(1, ["q"], 5)
+        member.ledger.enqueue(Delivery(queue="q", item=f"i{number}", priority=priority), 1)
+    member.ledger.register_worker(1, ["q"], 5)
     member.end(1)
     assert [item for _, item, _ in member.assigned] == ["i3", "i1", "i4", "i0", "i2"]
 
@@ -216,53 +216,53 @@ def test_deliveries_are_assigned_by_priority_then_by_age() -> None:
 def test_assignment_is_round_robin_over_workers_and_queues() -> None:
     member = Member(restarts=False)
     for holder in (1, 2, 3):
-        member.ledger.join(holder, ["a", "b"], 2)
+        member.ledger.register_worker(holder, ["a", "b"], 2)
     for number in range(6):
-        member.ledger.offer(Delivery(queue="a", item=f"a{number}"), 1)
+        member.ledger.enqueue(Delivery(queue="a", item=f"a{number}"), 1)
     member.end(1)
     assert [holder for _, _, holder in member.assigned] == [1, 2, 3, 1, 2, 3]
     for number in range(3):
-        member.ledger.offer(Delivery(queue="a", item=f"x{number}"), 1)
-        member.ledger.offer(Delivery(queue="b", item=f"y{number}"), 1)
+        member.ledger.enqueue(Delivery(queue="a", item=f"x{number}"), 1)
+        member.ledger.enqueue(Delivery(queue="b", item=f"y{number}"), 1)
     member.assigned.clear()
-    for token in sorted(member.ledger.held)[:4]:
-        member.ledger.settle(token)
+    for token in sorted(member.ledger.running)[:4]:
+        member.ledger.unassign(token)
         member.end(1)
     assert [item[0] for _, item, _ in member.assigned] == ["y", "x", "y", "x"]
 
 
 def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> None:
     member = Member(restarts=False)
-    member.ledger.join(1, ["q"], 10)
+    member.ledger.register_worker(1, ["q"], 10)
     for number in range(3):
-        member.ledger.line_up(Delivery(queue="q", item=f"i{number}", order=b"ann"), 1)
+        member.ledger.enqueue_in_order(Delivery(queue="q", item=f"i{number}", order=b"ann"), 1)
         member.end(1)
     for _ in range(2):
         assert [item for _, item, _ in member.assigned] == ["i0"]
-        (token,) = member.ledger.held
+        (token,) = member.ledger.running
         member.assigned.clear()
-        member.ledger.offer(member.ledger.settle(token), 1)  # retry the first delivery while the others wait
+        member.ledger.enqueue(member.ledger.unassign(token), 1)  # retry the first delivery while the others wait
         member.end(1)
     for expected in ("i0", "i1", "i2"):
-        (token,) = member.ledger.held
-        delivery = member.ledger.settle(token)
+        (token,) = member.ledger.running
+        delivery = member.ledger.unassign(token)
         assert delivery.item == expected
         go_on(member.ledger, delivery, 1)
         member.end(1)
-    member.ledger.leave(1)
+    member.ledger.remove_worker(1)
     member.end(1)
     assert set(member.rows) == {b"n"}, "nothing is left"
 
 
 def test_rate_limit_allows_a_burst_and_then_spaces_out_starts() -> None:
     member = Member(restarts=False)
-    member.ledger.touch("q").rate = 4
-    member.ledger.join(1, ["q"], 100)
+    member.ledger.edit_queue("q").rate = 4
+    member.ledger.register_worker(1, ["q"], 100)
     for number in range(20):
-        member.ledger.offer(Delivery(queue="q", item=f"i{number}"), SECOND)
+        member.ledger.enqueue(Delivery(queue="q", item=f"i{number}"), SECOND)
     member.end(SECOND)
     assert len(member.assigned) == 4
     for quarter in range(1, 9):
-        member.ledger.touch("q")
+        member.ledger.edit_queue("q")
         member.end(SECOND + quarter * SECOND // 4)
         assert len(member.assigned) == 4 + quarter

@@ -45,7 +45,7 @@ def submission(rng: Random) -> TaskSubmitRequest:
 
 def subscription_commands(cluster: Cluster, rng: Random, ids: list[str]) -> Iterator[dict]:
     wanted = {"name": "mail", "key": b"k", "retries": rng.randrange(3), "is_ordered": rng.random() < 0.1}
-    source = cluster.state.applier.tasks.ledger.sources.get(MAIL)
+    source = cluster.state.applier.tasks.ledger.subscriptions.get(MAIL)
     if source is None or rng.random() < 0.3:
         yield {"set_subscription": {"subscription": wanted, "from_revision": rng.choice([None, 0, 5])}}
     if source is None:
@@ -75,8 +75,8 @@ def commands(cluster: Cluster, rng: Random) -> Iterator[dict]:
     yield {"due": {"early": timers}}
     work = {"worker": WORKER, "queues": ["q", MAIL], "capacity": rng.randrange(6), "reports_starts": rng.random() < 0.8}
     yield {"work": work}
-    if ledger.held:
-        held = ledger.held[rng.choice(sorted(ledger.held))]
+    if ledger.running:
+        held = ledger.running[rng.choice(sorted(ledger.running))]
         attempt = {"id": held.item, "token": held.number}
         yield {"complete": attempt}
         yield {"fail": attempt | {"is_released": rng.random() < 0.3, "delay_ms": rng.choice([None, 0, 10**5])}}
@@ -87,7 +87,7 @@ def requests(cluster: Cluster, rng: Random) -> list:
     if rng.random() < 0.05:
         return [LeaseRevoke(ids=[WORKER]), LeaseGrantRequest(ID=WORKER, TTL=10)]
     if rng.random() < 0.05:
-        return [ack(*cluster.state.applier.tasks.ledger.held.values())]
+        return [ack(*cluster.state.applier.tasks.ledger.running.values())]
     return [TaskCommand(**one) for one in rng.choices(list(commands(cluster, rng)), k=rng.choice([1, 1, 3]))]
 
 

@@ -66,10 +66,10 @@ async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(i
     await isolated.submit(*[Task(id=str(number), queue="q") for number in range(11)])
     await isolated.work(100)
     ledger, running = isolated.state.applier.tasks.ledger, []
-    while queues := ledger.opened(isolated.state.time):
-        running.append(len(ledger.held))
+    while queues := ledger.unblocked_queues(isolated.state.time):
+        running.append(len(ledger.running))
         await isolated.ask(due=TasksDue(queues=queues))
-    assert [*running, len(ledger.held)] == [4, 8, 9]
+    assert [*running, len(ledger.running)] == [4, 8, 9]
     await isolated.complete(isolated.assigned[0])
     assert [one.item for one in isolated.assigned] == [str(number) for number in range(10)]
     await isolated.submit(*[Task(id=f"other {number}", queue="other") for number in range(3)])

@@ -338,9 +338,9 @@ async def test_worker_without_a_lease_is_refused(cluster: Cluster) -> None:
 
 def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR0911 -- a table would be longer
     """Return a random command that fits the current state of `ledger`."""
-    chance, held = rng.random(), sorted(ledger.held)
+    chance, held = rng.random(), sorted(ledger.running)
     token = rng.choice(held) if held else 1
-    item = ledger.held[token].item if held else ""
+    item = ledger.running[token].item if held else ""
     if chance < 0.4:
         task = Task(
             id=f"t{number}",

@@ -52,13 +52,15 @@ def steps(cluster: Cluster, rng):
         cancel={"id": rng.choice(IDS), "dismiss": rng.random() < 0.3, "if_state": rng.choice([0, 4])}
     )
     yield lambda: cluster.ask(retry={"id": rng.choice(IDS)})
-    yield lambda: cluster.ask(feed={"queue": MAIL, "id": 1, "after": ledger.sources[MAIL].place, "changes": changes})
+    yield lambda: cluster.ask(
+        feed={"queue": MAIL, "id": 1, "after": ledger.subscriptions[MAIL].place, "changes": changes}
+    )
     yield lambda: cluster.wait(rng.choice([0.1, 2, 1e6]))
     yield lambda: cluster.work(rng.randrange(4), queues=("q", MAIL))
     if rng.random() < 0.2:
         yield lambda: cluster.state.apply(LeaseRevoke(ids=[WORKER]))
-    if ledger.held:
-        held = rng.choice(list(ledger.held.values()))
+    if ledger.running:
+        held = rng.choice(list(ledger.running.values()))
         yield lambda: cluster.complete(held, tasks=some_tasks(rng)[1:], result=b"r" * rng.choice([0, 9000]))
         yield lambda: cluster.fail(held, is_final=rng.random() < 0.5, is_released=rng.random() < 0.2)
         yield lambda: cluster.state.apply(ack(held))

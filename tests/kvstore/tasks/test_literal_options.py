@@ -53,10 +53,10 @@ async def test_a_worker_does_not_prefetch_while_a_queue_has_a_limit(member: Runn
         await app.client.tasks.set_queue("default", **{limit: 1000})
         await app.client.tasks.submit([wait.task() for _ in range(5)])
         async with working(app, concurrency=1, prefetch=3):
-            await until(lambda: ledger.held)
-            assert len(ledger.held) == 1
+            await until(lambda: ledger.running)
+            assert len(ledger.running) == 1
             await app.client.tasks.set_queue("default", **{limit: 0})
-            await until(lambda: len(ledger.held) == 4)
+            await until(lambda: len(ledger.running) == 4)
             await app.client.tasks.set_queue("default", **{limit: 1000})
             await until(lambda: [worker.row.capacity for worker in ledger.workers.values()] == [1])
 

@@ -117,7 +117,7 @@ class Crew:
                 if self._world.options.topics:
                     rows = filter(None, map(member.server.store.get_latest, _CONSUMED))
                     newest = max([KeyValue.FromString(row).mod_revision for row in rows], default=0)
-                source = ledger.sources.get(_QUEUES[-1])
+                source = ledger.subscriptions.get(_QUEUES[-1])
                 self._newest = newest
                 return source is not None and source.place.revision >= newest and not fed(ledger, _QUEUES[-1])
         return False

@@ -99,7 +99,7 @@ def check_command(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> 
 
 def _check_completion(tasks: Lifecycle, group: WriteGroup, completion: TaskCompleteRequest) -> None:
     """Hold back a completion or a workflow step that would add tasks or data to a full queue. Raises KvError."""
-    attempt = tasks.ledger.held.get(completion.token)
+    attempt = tasks.ledger.running.get(completion.token)
     if attempt is None or attempt.item != completion.id:
         return  # the attempt is no longer running, so the request adds nothing
 
@@ -111,7 +111,7 @@ def _check_completion(tasks: Lifecycle, group: WriteGroup, completion: TaskCompl
     if _full_prefix(tasks, group, queues, HELD_BACK_SHARE) is None:
         return
 
-    worker_attempts = tasks.ledger.workers[attempt.holder].held
+    worker_attempts = tasks.ledger.workers[attempt.holder].attempts
     tokens_in_queue = (token for token, other in worker_attempts.items() if other.queue == attempt.queue)
     # Fencing tokens increase, so a lower token belongs to an older attempt.
     has_older = any(token < completion.token for token in tokens_in_queue)
@@ -121,7 +121,7 @@ def _check_completion(tasks: Lifecycle, group: WriteGroup, completion: TaskCompl
 
 def _cut_error(tasks: Lifecycle, group: WriteGroup, failure: TaskFailRequest) -> None:
     """Shorten the error text in the request itself, if the attempt's queue is held back."""
-    attempt = tasks.ledger.held.get(failure.token)
+    attempt = tasks.ledger.running.get(failure.token)
     if attempt is None or len(failure.error) <= _SHORT_ERROR_LENGTH:
         return
     if is_held_back(tasks, group, attempt.queue):

@@ -7,7 +7,7 @@ Each `refuse` function returns the error of the first rule that is violated, or 
 
 A command has exactly one of its fields set. Protobuf reads the others as empty messages, whose ids match nothing, so
 the rules need not test the command's type. The ledger has the workers by lease (`workers`), the running attempts by
-fencing token (`held`), and the subscriptions by the name of their queue (`sources`).
+fencing token (`running`), and the subscriptions by the name of their queue (`subscriptions`).
 """
 
 from collections.abc import Iterable
@@ -88,7 +88,7 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
 
 def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscription, ledger: Ledger) -> KvError | None:
     """Require read access to the subscribed keys. An update that names no keys keeps those that are stored."""
-    source = subscription if subscription.key else ledger.sources.get(SUBSCRIPTION_QUEUE + subscription.name)
+    source = subscription if subscription.key else ledger.subscriptions.get(SUBSCRIPTION_QUEUE + subscription.name)
     if source is None:
         return None
     return table.refuse_read(who, source.key, source.range_end)
@@ -99,7 +99,7 @@ def refuse_taking_tasks(table: AuthTable, queues: Iterable[str], who: Identity, 
     for queue in dict.fromkeys(queues):
         if error := table.refuse_read(who, permission_key(queue)):
             return error
-        subscription = ledger.sources.get(queue)
+        subscription = ledger.subscriptions.get(queue)
         if subscription is None:
             continue
         if error := table.refuse_read(who, subscription.key, subscription.range_end):
@@ -158,8 +158,8 @@ def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identit
     if command.HasField("work"):
         return refuse_controlling_worker(table, who, command.work.worker, ledger)
     # With `is_leaving`, a failure also stops the assignments to its worker, from all of the worker's queues.
-    if command.fail.is_leaving and command.fail.token in ledger.held:
-        return refuse_controlling_worker(table, who, ledger.held[command.fail.token].holder, ledger)
+    if command.fail.is_leaving and command.fail.token in ledger.running:
+        return refuse_controlling_worker(table, who, ledger.running[command.fail.token].holder, ledger)
     return None
 
 
@@ -249,5 +249,5 @@ def _consumed_queues(command: TaskCommand, ledger: Ledger) -> list[str]:
 
     tokens = [command.complete.token, command.fail.token]
     tokens += [beat.token for beat in command.work.beats]
-    queues += [ledger.held[token].queue for token in tokens if token in ledger.held]
+    queues += [ledger.running[token].queue for token in tokens if token in ledger.running]
     return queues

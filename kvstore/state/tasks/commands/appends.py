@@ -20,7 +20,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskParent,
 )
 from kvstore.state.tasks.commands import signals
-from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, check_following, create_following, held_attempt
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, check_following, create_following, current_attempt
 from kvstore.state.tasks.commands.txns import run_txn, with_txn
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
@@ -62,7 +62,7 @@ async def apply_append(
 
 def find_run(tasks: Lifecycle, request: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
     """Return the request's attempt and the head of its run's journal. Raises KvError."""
-    attempt = held_attempt(tasks, request.id, request.token)
+    attempt = current_attempt(tasks, request.id, request.token)
     if attempt is None or attempt.task.is_cancelled:
         raise STALE_ATTEMPT.fresh()
     if (head := tasks.journals.head(request.id)) is None:

@@ -1,10 +1,6 @@
 """The commands of workers: register, report progress, and complete, acknowledge or fail an attempt.
 
 A worker is a lease. When the lease expires or is revoked, the worker's attempts are lost (losses.py).
-
-A Delivery is the ledger's record of an unfinished task, whose id is `item`. While the task runs, the record is in
-`ledger.held` under the attempt's fencing token, and `at` is the time of the run timeout. Otherwise `at` is the earliest
-start. In both cases, 0 means none. `ledger.settle` takes a task from its worker, and `ledger.offer` enqueues it.
 """
 
 from collections.abc import Sequence
@@ -78,7 +74,7 @@ def _register(tasks: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who
     if worker is not None and not queues:
         queues = worker.queues
     owner = who.user if tasks.isolates(group) else ""
-    tasks.ledger.join(request.worker, queues, request.capacity, request.stream, owner)
+    tasks.ledger.register_worker(request.worker, queues, request.capacity, request.stream, owner)
     tasks.ledger.workers[request.worker].row.reports_starts = request.reports_starts and tasks.has_delivery
 
 
@@ -89,17 +85,17 @@ async def _stream_closed(tasks: Lifecycle, group: WriteGroup, request: TaskWorkR
         return
     # The worker may still reconnect. Until then it keeps its attempts, but gets no new ones.
     if not request.is_gone:
-        tasks.ledger.join(request.worker, worker.queues, capacity=0, stream=request.stream)
+        tasks.ledger.register_worker(request.worker, worker.queues, capacity=0, stream=request.stream)
         return
 
     await worker_gone(tasks, group, request.worker)
     if worker.row.user:  # re-register without queues, so that the lease keeps its owner until it expires
-        tasks.ledger.join(request.worker, (), capacity=0, stream=request.stream, user=worker.row.user)
+        tasks.ledger.register_worker(request.worker, (), capacity=0, stream=request.stream, user=worker.row.user)
 
 
 def _store_progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
     for beat in beats:
-        delivery = tasks.ledger.held.get(beat.token)
+        delivery = tasks.ledger.running.get(beat.token)
         if delivery is not None:
             delivery.task.progress = beat.progress
             tasks.ledger.write(delivery)
@@ -108,7 +104,7 @@ def _store_progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
 def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
     """Cancel the run timeouts of attempts that are waiting for the cluster. Their workers enforce the timeouts."""
     for token in tokens:
-        delivery = tasks.ledger.held.get(token)
+        delivery = tasks.ledger.running.get(token)
         if delivery is not None:
             delivery.at = 0
             tasks.ledger.write(delivery)
@@ -119,7 +115,7 @@ async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
     if lease in tasks.ledger.workers:
         budget = group.budget()
         reports_starts = tasks.ledger.workers[lease].row.reports_starts
-        for delivery in tasks.ledger.leave(lease):
+        for delivery in tasks.ledger.remove_worker(lease):
             attempt_lost(tasks, delivery, reports_starts, group.entry_time)
             await budget.pause_if_spent()
         tasks.match(group.entry_time)
@@ -137,7 +133,7 @@ async def complete(
     tasks: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, responds: bool
 ) -> bytes | KvError:
     """Complete a task together with its txn and follow-up tasks. Returns the encoded response. Raises KvError."""
-    attempt = held_attempt(tasks, request.id, request.token)
+    attempt = current_attempt(tasks, request.id, request.token)
     if attempt is None:
         if not is_completed(tasks.rows, request):
             raise STALE_ATTEMPT.fresh()
@@ -184,7 +180,7 @@ def finish(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
         if head is not None:
             unread = max(head.signals - request.received_signals, 0)
 
-    delivery = tasks.ledger.settle(request.token)
+    delivery = tasks.ledger.unassign(request.token)
     _correct_start_time(delivery, request, now)
     tasks.ledger.queues[delivery.queue].completed += 1
     tasks.end(delivery, DONE, now, result=request.result, unread_signals=unread)
@@ -209,7 +205,7 @@ def acknowledge(
     ledger = tasks.ledger
     deliveries: dict[int, Delivery] = {}  # by token, without the stale attempts
     for attempt in attempts:
-        current = held_attempt(tasks, attempt.id, attempt.token)
+        current = current_attempt(tasks, attempt.id, attempt.token)
         if current is not None:
             deliveries[attempt.token] = current
 
@@ -222,7 +218,7 @@ def acknowledge(
 
     freed_bytes = 0
     for token, delivery in deliveries.items():
-        ledger.settle(token)
+        ledger.unassign(token)
         queue = delivery.queue
         id_ = delivery.item
         ledger.queues[queue].completed += 1
@@ -240,13 +236,13 @@ def acknowledge(
 
 def fail(tasks: Lifecycle, request: TaskFailRequest, now: int) -> bytes:
     """End an attempt that has not completed its task. Returns the encoded response. Raises KvError."""
-    if held_attempt(tasks, request.id, request.token) is None:
+    if current_attempt(tasks, request.id, request.token) is None:
         raise STALE_ATTEMPT.fresh()
     if request.is_leaving:  # the worker is shutting down, and must get no more tasks
-        worker = tasks.ledger.workers[tasks.ledger.held[request.token].holder]
-        tasks.ledger.join(worker.id, worker.queues, capacity=0, stream=worker.row.stream)
+        worker = tasks.ledger.workers[tasks.ledger.running[request.token].holder]
+        tasks.ledger.register_worker(worker.id, worker.queues, capacity=0, stream=worker.row.stream)
 
-    delivery = tasks.ledger.settle(request.token)
+    delivery = tasks.ledger.unassign(request.token)
     _correct_start_time(delivery, request, now)
     state = _after_attempt(tasks, delivery, request, now)
     return TaskFailResponse(state=state).SerializeToString()
@@ -288,7 +284,7 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
         delivery.at = now + delay_ms * MILLISECOND
         tasks.set_error(delivery, error)
         delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
-    tasks.ledger.offer(delivery, now)
+    tasks.ledger.enqueue(delivery, now)
     return DELAYED if delay_ms else WAITING
 
 
@@ -315,13 +311,13 @@ def _suspend(
     else:
         delivery.at = 0
         delivery.task.progress = ""
-    tasks.ledger.offer(delivery, now)
+    tasks.ledger.enqueue(delivery, now)
     return DELAYED if is_suspended else WAITING
 
 
-def held_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
+def current_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
     """Return the task's Delivery if `token` is the fencing token of its current attempt, or else None."""
-    delivery = tasks.ledger.held.get(token)
+    delivery = tasks.ledger.running.get(token)
     if delivery is None or delivery.item != id_:
         return None
     return delivery

@@ -24,7 +24,7 @@ _NOT_CLEARING: Final = ""
 
 
 def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
-    tasks.ledger.touch(name).clearing = _BEGINNING
+    tasks.ledger.edit_queue(name).clearing = _BEGINNING
     continue_clearing(tasks, name, now)
 
 
@@ -37,7 +37,7 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     if queue is None or not queue.row.clearing:
         return
 
-    row = ledger.touch(name)
+    row = ledger.edit_queue(name)
     messages_left = STEP_MAX - _remove_running(tasks, name, now)
     has_scanned_all = False
     while messages_left > 0:
@@ -64,21 +64,21 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
 
 
 def _restart_dispatcher(ledger: Ledger, name: str) -> None:
-    source = ledger.sources.get(name)
+    source = ledger.subscriptions.get(name)
     if source is not None and not source.is_ordered:
         # The dispatcher's proposals were refused during clearing, so change the subscription id to restart it.
         source.id = ledger.next_number()
-        ledger.changed_sources.add(name)
+        ledger.changed_subscriptions.add(name)
 
 
 def _remove_running(tasks: Lifecycle, name: str, now: int) -> int:
     """Take up to STEP_MAX messages from their consumers and remove them. Returns how many."""
     ledger = tasks.ledger
-    running = [token for token, delivery in ledger.held.items() if delivery.queue == name]
+    running = [token for token, delivery in ledger.running.items() if delivery.queue == name]
     tokens = sorted(running)[:STEP_MAX]
     for token in tokens:
-        tasks.cancelled.append((ledger.held[token].holder, token))
-        _remove(tasks, ledger.settle(token), now)
+        tasks.cancelled.append((ledger.running[token].holder, token))
+        _remove(tasks, ledger.unassign(token), now)
     return len(tokens)
 
 
@@ -114,7 +114,7 @@ def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
     tasks.ended.append(delivery.item)
     if not delivery.order:
         return
-    following = ledger.next_turn(delivery)
+    following = ledger.pass_to_successor(delivery)
     if following is not None:
         following.at = 0  # without a delay
-        ledger.offer(following, now)
+        ledger.enqueue(following, now)

@@ -65,7 +65,7 @@ def dismiss(tasks: Lifecycle, request: TaskCancelRequest, now: int) -> "TaskStat
         end.state = CANCELLED
         tasks.index_end(task.queue, id_, end)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
-        tasks.ledger.touch(task.queue).dead -= 1
+        tasks.ledger.edit_queue(task.queue).dead -= 1
     return DONE if end.state == DONE else CANCELLED
 
 

@@ -54,4 +54,4 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
         delivery.excused += 1  # this attempt uses up no retry
         tasks.set_error(delivery, WORKER_GONE)
     delivery.at = 0  # without a delay
-    tasks.ledger.offer(delivery, now)
+    tasks.ledger.enqueue(delivery, now)

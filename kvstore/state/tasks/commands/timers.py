@@ -92,7 +92,7 @@ def fire(tasks: Lifecycle, group: WriteGroup, due: TasksDue) -> None:
         kind = value[:_KIND_BYTES]
         id_ = value[_KIND_BYTES:].decode()
         if kind == DELIVERY:
-            tasks.ledger.due(timer, id_, now)
+            tasks.ledger.enqueue_delayed(timer, id_, now)
         elif kind == DELETE:
             _delete_finished(tasks, id_, timer, now)
         elif kind == LATE:
@@ -107,16 +107,16 @@ def fire(tasks: Lifecycle, group: WriteGroup, due: TasksDue) -> None:
     for token in due.tokens:
         _run_timed_out(tasks, token, now)
     for queue in due.queues:
-        tasks.ledger.touch(queue)  # a limit had blocked this queue; have it examined for assignments again
+        tasks.ledger.edit_queue(queue)  # a limit had blocked this queue; have it examined for assignments again
 
 
 def _run_timed_out(tasks: Lifecycle, token: int, now: int) -> None:
     """Fail a running attempt if its run timeout has passed. `delivery.at` is that time, or 0 without a timeout."""
-    delivery = tasks.ledger.held.get(token)
+    delivery = tasks.ledger.running.get(token)
     if delivery is not None and 0 < delivery.at <= now:
         tasks.cancelled.append((delivery.holder, token))
         seconds = delivery.hold_ms / 1000
-        tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {seconds:g} s", now)
+        tasks.attempt_failed(tasks.ledger.unassign(token), f"the attempt took longer than {seconds:g} s", now)
 
 
 def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], bytes_limit: int, now: int) -> None:
@@ -212,7 +212,7 @@ def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
 
     if delivery.holder:
         tasks.cancelled.append((delivery.holder, delivery.number))
-        tasks.attempt_failed(tasks.ledger.settle(delivery.number), error, now, is_final=True)
+        tasks.attempt_failed(tasks.ledger.unassign(delivery.number), error, now, is_final=True)
     else:
         tasks.ledger.withdraw(delivery)
         tasks.end(delivery, FAILED, now, error=error)

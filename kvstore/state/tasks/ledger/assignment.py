@@ -6,8 +6,8 @@
 
 An *item* (a task id) waits in a queue until a worker of that queue has spare capacity. Each assignment draws a new
 fencing token, and only the newest token can settle the item, so a worker that was presumed dead does no harm when it
-returns. After every request, `match` assigns all items that can be assigned, so workers never poll. If `limit` has
-stopped that early, `opened` names the queues that need another request.
+returns. After every request, `assign_waiting` assigns all it can, so workers never poll. If `set_limits` has
+stopped that early, `unblocked_queues` names the queues that need another request.
 
 Items may have an ordering key (`order`). Items with the same key are held one at a time, in order of arrival. Each item
 links to the next one, which is offered when its predecessor has finished.
@@ -63,7 +63,7 @@ _ID: Final = Struct(">q")
 _ITEM_TAG: Final = b"\x12"  # of Delivery.item
 _FIRST_ATTEMPT: Final = b"\x20\x01\x28"  # Delivery.attempt = 1, and the tag of Delivery.number
 _NO_LIMIT: Final = 2**60
-_OPENED_MAX: Final = 1000  # maximum number of queues that `opened` returns
+_OPENED_MAX: Final = 1000  # maximum number of queues that `unblocked_queues` returns
 
 
 def _worker_row(worker: int) -> bytes:
@@ -92,16 +92,16 @@ class Ledger:
         self._held_max = _NO_LIMIT
         self.load()  # sets all other attributes; it runs again when a snapshot replaces the rows
 
-    def limit(self, starts: int, held: int) -> None:
-        """Allow at most `starts` more assignments. Once `held` tasks are running, cap each queue at SHARE tasks."""
+    def set_limits(self, starts: int, running: int) -> None:
+        """Allow at most `starts` more assignments. Once `running` tasks are running, cap each queue at SHARE tasks."""
         self._starts_left = starts
-        self._held_max = held
+        self._held_max = running
 
     def _is_within_running_limit(self, queue: Queue) -> bool:
-        return len(self.held) < self._held_max or queue.running < SHARE
+        return len(self.running) < self._held_max or queue.running < SHARE
 
     def _may_start(self, queue: Queue, now: int) -> bool:
-        """Whether the queue may assign an item now. If only a global limit prevents it, note that for `opened`."""
+        """Whether the queue may assign an item now. Notes if only a global limit prevents it."""
         if not queue.is_open(now):
             return False
         if self._starts_left and self._is_within_running_limit(queue):
@@ -118,23 +118,26 @@ class Ledger:
         self.schedule_counts = Usage(self._rows, SCHEDULE_COUNTS)
         self.queues: dict[str, Queue] = {}
         self.workers: dict[int, Worker] = {}
-        self.held: dict[int, Delivery] = {}  # by fencing token
+        self.running: dict[int, Delivery] = {}  # by fencing token
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
         self.flushed_queues: set[str] = set()  # the queues whose rows were written since the caller last reset this
         self._touched: dict[str, Queue] = {}  # queues that the request has changed
         self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # the queues whose rows `flush` must write
         self._dirty_workers: set[int] = set()
-        self._may_have_hit_limit = True  # whether a global limit (see `limit`) may have held back a task
-        self.sources: dict[str, Subscription] = {}  # by queue
+        self._may_have_hit_limit = True  # whether a global limit (see `set_limits`) may have held back a task
+        self.subscriptions: dict[str, Subscription] = {}  # by queue
+        # The tests of released versions read these two dictionaries under their former names.
+        self.held = self.running
+        self.sources = self.subscriptions
 
         for row, value in all_rows(self._rows, _QUEUES):
             name = row.removeprefix(_QUEUES).decode()
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
-                self.sources[name] = self.queues[name].row.source
+                self.subscriptions[name] = self.queues[name].row.source
         # The queues whose subscription was added, removed or changed since the caller last reset this set.
-        self.changed_sources = set(self.sources)
+        self.changed_subscriptions = set(self.subscriptions)
         self._rate_limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
         self._load_workers()
 
@@ -145,16 +148,16 @@ class Ledger:
         for row, _ in all_rows(self._rows, HELD):
             delivery = self.read(self._rows, row.removeprefix(HELD).decode())
             assert delivery is not None, f"a held item has no delivery: {row!r}"
-            self.held[delivery.number] = delivery
-            self.workers[delivery.holder].held[delivery.number] = delivery
+            self.running[delivery.number] = delivery
+            self.workers[delivery.holder].attempts[delivery.number] = delivery
             self._queue(delivery.queue).running += 1
         for worker in self.workers.values():
             for name in worker.queues:
-                self._queue(name).listeners += 1
+                self._queue(name).worker_count += 1
             self._add_to_free_lists(worker)
 
     def _queue(self, name: str) -> Queue:
-        """Return a queue, creating it in memory if needed. Commands must use `touch`, which also persists the queue."""
+        """Return a queue, creating it in memory if needed. Commands must use `edit_queue`, which persists it."""
         queue = self.queues.get(name)
         if queue is None:
             queue = self.queues[name] = Queue(name, LedgerQueue())
@@ -175,7 +178,7 @@ class Ledger:
         """Return the delivery of an item, or None if the item is settled or unknown."""
         delivery = self.read(self._rows, item)
         if delivery is not None and delivery.holder:
-            return self.held[delivery.number]
+            return self.running[delivery.number]
         return delivery
 
     def write(self, delivery: Delivery) -> None:
@@ -188,7 +191,7 @@ class Ledger:
 
     # -- waiting items -------------------------------------------------------------------------------
 
-    def offer(self, delivery: Delivery, now: int) -> None:
+    def enqueue(self, delivery: Delivery, now: int) -> None:
         """Enqueue the item. It is assigned as soon as a worker has capacity, but not before `delivery.at`."""
         queue = self._touch(delivery.queue)
         if delivery.is_behind:
@@ -220,15 +223,15 @@ class Ledger:
         write_rows(self._rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
         self.write(delivery)
 
-    def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
-        """Enqueue new items whose only option is a run timeout. This is a faster equivalent of calling `offer`."""
+    def enqueue_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
+        """Enqueue new items whose only option is a run timeout. This is a faster equivalent of calling `enqueue`."""
         queue = self._touch(name)
         has_limits = bool(queue.row.rate or queue.row.concurrency)
         assigned = 0
         if not has_limits and not queue.row.waiting and queue.is_open(now):
             assigned = self._assign_new(queue, items, hold_ms, now)
         for item in items[assigned:]:
-            self.offer(Delivery(queue=name, item=item, hold_ms=hold_ms), now)
+            self.enqueue(Delivery(queue=name, item=item, hold_ms=hold_ms), now)
 
     def _assign_new(self, queue: Queue, items: list[str], hold_ms: int, now: int) -> int:
         """Assign new items while workers have capacity, and return how many were assigned.
@@ -249,7 +252,7 @@ class Ledger:
                 tail = Delivery(hold_ms=hold_ms, since=now)
                 _set_holder(tail, worker, now)
                 tails[worker.id] = tail.SerializeToString()
-            token += 2  # `offer` uses two numbers per item, so do the same
+            token += 2  # `enqueue` uses two numbers per item, so do the same
             count += 1
             id_ = item.encode()
             encoded = b"".join([head, field(_ITEM_TAG, id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
@@ -258,12 +261,12 @@ class Ledger:
             self.totals.number = queue.row.served = token
         return count
 
-    def line_up(self, delivery: Delivery, now: int) -> None:
+    def enqueue_in_order(self, delivery: Delivery, now: int) -> None:
         """Offer the item once all earlier items with the same ordering key have finished."""
         last = self._rows.get(_LAST + delivery.order)
         self._rows.put(_LAST + delivery.order, delivery.item.encode())
         if last is None:
-            self.offer(delivery, now)
+            self.enqueue(delivery, now)
             return
 
         predecessor = self.find(last.decode())
@@ -279,7 +282,7 @@ class Ledger:
         last = self._rows.get(_LAST + order)
         return None if last is None else last.decode()
 
-    def next_turn(self, finished: Delivery) -> Delivery | None:
+    def pass_to_successor(self, finished: Delivery) -> Delivery | None:
         """Return the successor of a finished item with an ordering key. The caller offers or withdraws it."""
         if not finished.next:
             self._rows.put(_LAST + finished.order, None)
@@ -302,7 +305,7 @@ class Ledger:
             self._index(delivery, WAITING, ABSENT)
         self._rows.put(DELIVERIES + delivery.item.encode(), None)
 
-    def due(self, timer: bytes, item: str, now: int) -> None:
+    def enqueue_delayed(self, timer: bytes, item: str, now: int) -> None:
         """Offer a delayed item whose DELIVERY timer has fired. The caller has dropped the timer."""
         delivery = self.read(self._rows, item)
         if delivery is None or delivery.holder:
@@ -311,9 +314,9 @@ class Ledger:
             return  # the item has been offered again since the timer was set
         self._touch(delivery.queue).row.delayed -= 1
         self._index(delivery, DELAYED, ABSENT)
-        self.offer(delivery, now)
+        self.enqueue(delivery, now)
 
-    def next_since(self, queue: Queue) -> int:
+    def waiting_since(self, queue: Queue) -> int:
         """Return the time at which the queue's next item began to wait, or 0 if no item is waiting."""
         if not queue.row.waiting:
             return 0
@@ -328,7 +331,7 @@ class Ledger:
 
     # -- workers -------------------------------------------------------------------------------------
 
-    def join(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
+    def register_worker(self, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = "") -> None:
         """Register a worker, or update its queues and capacity.
 
         `stream` identifies the worker's connection. `user` becomes the worker's owner, unless it already has one.
@@ -337,7 +340,7 @@ class Ledger:
         if worker is None:
             worker = self.workers[id_] = Worker(id_, LedgerHolder(last=self.next_number()))
         for name in worker.queues:
-            self._touch(name).listeners -= 1
+            self._touch(name).worker_count -= 1
 
         before = worker.row
         worker.row = LedgerHolder(
@@ -350,15 +353,15 @@ class Ledger:
         worker.queues = tuple(worker.row.queues)
         worker.capacity = capacity
         for name in worker.queues:
-            self._touch(name).listeners += 1
+            self._touch(name).worker_count += 1
         self._mark_freed(worker)
 
-    def leave(self, id_: int) -> list[Delivery]:
+    def remove_worker(self, id_: int) -> list[Delivery]:
         """Remove a worker. Settles and returns the items that it held."""
         worker = self.workers[id_]
-        deliveries = [self.settle(token) for token in sorted(worker.held)]
+        deliveries = [self.unassign(token) for token in sorted(worker.attempts)]
         for name in worker.queues:
-            self._touch(name).listeners -= 1
+            self._touch(name).worker_count -= 1
         del self.workers[id_]
         self._freed.pop(id_, None)
         self._dirty_workers.add(id_)
@@ -366,17 +369,17 @@ class Ledger:
 
     def start(self, token: int, now: int) -> None:
         """Note that the worker has started an assigned item, and start the item's run timeout."""
-        delivery = self.held.get(token)
+        delivery = self.running.get(token)
         if delivery is not None and delivery.awaits_start:
             delivery.awaits_start = False
             delivery.at = _run_deadline(delivery, now)
             self.write(delivery)
 
-    def settle(self, token: int) -> Delivery:
+    def unassign(self, token: int) -> Delivery:
         """Take an item back from its worker. The item leaves the ledger unless it is offered again."""
-        delivery = self.held.pop(token)
+        delivery = self.running.pop(token)
         worker = self.workers[delivery.holder]
-        del worker.held[token]
+        del worker.attempts[token]
         self._mark_freed(worker)
         self._touch(delivery.queue).running -= 1
         item = delivery.item.encode()
@@ -391,9 +394,9 @@ class Ledger:
 
     def overdue(self, now: int) -> list[int]:
         """Return the tokens of the attempts whose run timeout has expired."""
-        return [token for token, delivery in self.held.items() if 0 < delivery.at <= now]
+        return [token for token, delivery in self.running.items() if 0 < delivery.at <= now]
 
-    def opened(self, now: int) -> list[str]:
+    def unblocked_queues(self, now: int) -> list[str]:
         """Return the queues that were blocked by a rate limit or a global limit but can now assign a task."""
         queues = self.queues if self._may_have_hit_limit else self._rate_limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
@@ -421,7 +424,7 @@ class Ledger:
     def _hold(self, delivery: Delivery, encoded: bytes, item: bytes, token: int, queue: Queue, worker: Worker) -> None:
         """Record an assignment, in memory and in the rows. `encoded` is the serialized `delivery`."""
         self._starts_left -= 1
-        self.held[token] = worker.held[token] = delivery
+        self.running[token] = worker.attempts[token] = delivery
         self._rows.put(HELD + item, b"")
         self._rows.put(DELIVERIES + item, encoded)
         worker.last = token
@@ -431,22 +434,22 @@ class Ledger:
 
     # -- assignment ----------------------------------------------------------------------------------
 
-    def touch(self, name: str) -> LedgerQueue:
-        """Mark a queue as changed, so that `match` examines it, and return its row."""
+    def edit_queue(self, name: str) -> LedgerQueue:
+        """Mark a queue as changed, so that `assign_waiting` examines it, and return its row."""
         return self._touch(name).row
 
-    def set_source(self, name: str, source: Subscription | None) -> None:
+    def set_subscription(self, name: str, source: Subscription | None) -> None:
         """Set or remove the subscription that fills a queue. The ledger only stores it."""
         row = self._touch(name).row
-        self.changed_sources.add(name)
+        self.changed_subscriptions.add(name)
         if source is None:
             row.ClearField("source")
-            self.sources.pop(name, None)
+            self.subscriptions.pop(name, None)
         else:
             row.source.CopyFrom(source)
-            self.sources[name] = row.source
+            self.subscriptions[name] = row.source
 
-    def match(self, now: int) -> None:
+    def assign_waiting(self, now: int) -> None:
         """Assign waiting items to workers with spare capacity. Call this at the end of each request."""
         for worker in self._freed.values():
             while worker.has_room:
@@ -465,7 +468,7 @@ class Ledger:
                 self._rate_limited[name] = queue
             elif self._rate_limited:
                 self._rate_limited.pop(name, None)
-            if not queue.listeners and queue.is_unused:
+            if not queue.worker_count and queue.is_unused:
                 del self.queues[name]
             self._dirty_queues.add(name)
         self._touched = {}

@@ -32,20 +32,20 @@ class Queue:
         "failed",
         "free",
         "listed",
-        "listeners",
         "low",
         "name",
         "row",
         "running",
         "submitted",
         "window",
+        "worker_count",
     )
 
     def __init__(self, name: str, row: LedgerQueue) -> None:
         self.name = name
         self.row = row
         self.running = 0
-        self.listeners = 0  # the number of workers that are registered for this queue
+        self.worker_count = 0  # the number of workers that are registered for this queue
 
         # These counters are for this member's metrics, and are not replicated.
         self.submitted = 0
@@ -131,7 +131,7 @@ class Queue:
         row = self.row
         if row.waiting or row.delayed or row.dead or self.running:
             return False
-        if self.listeners or row.clearing:
+        if self.worker_count or row.clearing:
             return False
         has_settings = bool(row.paused or row.concurrency or row.rate)
         return not has_settings and not row.HasField("source")
@@ -141,11 +141,11 @@ class Queue:
 class Worker:
     """The state of a worker: its stored row, and the items that it holds."""
 
-    __slots__ = ("capacity", "held", "id", "last", "queues", "row")
+    __slots__ = ("attempts", "capacity", "id", "last", "queues", "row")
 
     def __init__(self, id_: int, row: LedgerHolder) -> None:
         self.id = id_
-        self.held: dict[int, Delivery] = {}  # by token
+        self.attempts: dict[int, Delivery] = {}  # by token
         self.row = row
         # Copies of the row's fields, because protobuf fields are slow to read. `encode` copies `last` back to the row.
         self.queues = tuple(row.queues)
@@ -158,9 +158,9 @@ class Worker:
 
     @property
     def has_room(self) -> bool:
-        return len(self.held) < self.capacity
+        return len(self.attempts) < self.capacity
 
     @property
     def all_queues(self) -> list[str]:
         """The queues that the worker is registered for, and the queues of the items that it holds."""
-        return [*self.queues, *[delivery.queue for delivery in self.held.values()]]
+        return [*self.queues, *[delivery.queue for delivery in self.attempts.values()]]

@@ -87,7 +87,7 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
     `revision` is the current revision.
     """
     requested = request.subscription
-    existing = ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
+    existing = ledger.subscriptions.get(SUBSCRIPTION_QUEUE + request.subscription.name)
     if existing is not None and request.keep:  # a consumer connects, which changes nothing
         if keys_of(requested) != keys_of(existing):
             raise OTHER_KEYS.fresh()
@@ -98,7 +98,7 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
     else:
         requested.place.CopyFrom(existing.place)
     requested.id = ledger.next_number()
-    ledger.set_source(SUBSCRIPTION_QUEUE + requested.name, requested)
+    ledger.set_subscription(SUBSCRIPTION_QUEUE + requested.name, requested)
 
 
 def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
@@ -114,10 +114,10 @@ def next_revision(offset: Place) -> int:
 
 def advance_offset(ledger: Ledger, dispatch: TasksFeed) -> Task:
     """Advance a consumer group's offset, and return the template for its new tasks. Raises KvError."""
-    source = ledger.sources.get(dispatch.queue)
+    source = ledger.subscriptions.get(dispatch.queue)
     if source is None or source.id != dispatch.id or source.place != dispatch.after:
         raise OFFSET_ADVANCED.fresh()
-    ledger.touch(dispatch.queue)
+    ledger.edit_queue(dispatch.queue)
     source.place.CopyFrom(dispatch.place)
     if dispatch.missed_revision:
         source.missed_revision = dispatch.missed_revision

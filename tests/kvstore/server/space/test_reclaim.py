@@ -157,7 +157,7 @@ async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path
         due = Horizon.of([(b"", (await client.put("later", "")).header.revision)])
         assert await server.history.subscriptions.prepare(due, Horizon()) == due
         await server.history.subscriptions.prepare(due, due)
-        assert [source.gaps for source in server.tasks.ledger.sources.values()] == [0]
+        assert [source.gaps for source in server.tasks.ledger.subscriptions.values()] == [0]
 
 
 async def test_nospace_alarm_after_a_burst_is_disarmed_without_further_writes(monkeypatch) -> None:

@@ -57,9 +57,9 @@ def steps(runs, rng, seen):
         yield lambda: runs.must(
             TaskCommand(due={"early": [row[1:] for row, _ in runs.store.scan(b"qt", b"qu").rows(5)]})
         )
-    if not runs.ledger.held:
+    if not runs.ledger.running:
         return
-    held = runs.held(rng.choice(sorted(one.item for one in runs.ledger.held.values())))
+    held = runs.held(rng.choice(sorted(one.item for one in runs.ledger.running.values())))
     id_, kind = held.item, rng.choice([Kind.STEP, Kind.CHILD, Kind.CONTINUED])
     tasks = [some_task(rng)] if kind == Kind.CHILD or rng.random() < 0.2 else []
     entry = {"kind": kind, "data": bytes(rng.choice([0, 9000]))}

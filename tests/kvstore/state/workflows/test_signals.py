@@ -109,7 +109,7 @@ async def test_completion_signals_a_run_and_its_own_follow_up_once(runs):
 
 async def test_consumer_signals_a_run_when_it_acknowledges_a_message(runs):
     await runs.must(await feed_of_two(runs))
-    [message] = runs.ledger.held.values()
+    [message] = runs.ledger.running.values()
     await runs.start()
     await runs.suspend()
     await runs.finish(message.item, keys_txn=then(signal()))

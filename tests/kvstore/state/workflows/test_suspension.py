@@ -18,7 +18,7 @@ async def test_run_without_a_timeout_sleeps_until_a_signal(runs):
     assert await runs.fail(attempt, is_released=True, suspension={}) == STALE_ATTEMPT
     await runs.wait(36_500 * DAY)
     status = runs.status("r")
-    assert (status.state, status.progress, status.time_ms, runs.ledger.held) == (DELAYED, "x" * 128, 0, {})
+    assert (status.state, status.progress, status.time_ms, runs.ledger.running) == (DELAYED, "x" * 128, 0, {})
     await runs.send(signal())
     status = runs.status("r")
     assert (status.state, status.progress, status.attempt, runs.ledger.queues["q"].row.delayed) == (RUNNING, "", 1, 0)
@@ -97,7 +97,7 @@ async def test_deadline_dead_letters_a_suspended_run_and_starts_its_failure_hand
     await runs.suspend()
     await runs.wait(5)
     assert (runs.state_of(), runs.ledger.queues["q"].row.delayed) == (FAILED, 0)
-    [handler] = runs.ledger.held.values()
+    [handler] = runs.ledger.running.values()
     assert (await runs.step("a", handler.item)).number == 1
 
 
@@ -125,7 +125,7 @@ async def test_schedule_counts_a_suspended_run_as_unfinished(runs, may_overlap, 
     schedule = {"name": "s", "next_ms": 101_000, "task": run(""), "may_overlap": may_overlap}
     await runs.must(TaskCommand(set_schedule={"schedule": schedule}))
     await runs.wait(1)
-    [first] = runs.ledger.held.values()
+    [first] = runs.ledger.running.values()
     await runs.suspend(first.item)
     await runs.wait(10)
     assert len({runs.head(one.task.id).serial for one in list_tasks(runs.store, "", 9)}) == count
