@@ -197,22 +197,23 @@ def _check_target(path: str, kind: SourceKind, target: "Target", timeline: str) 
 
 
 def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump: int) -> "Restored":
+    if "://" not in path:
+        return _from_snapshot_file(config, Path(path), path, skip_hash_check, bump)
+    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
+        file = Path(folder) / "snapshot.db"
+        bucket.download(path, file)
+        return _from_snapshot_file(config, file, path, skip_hash_check, bump)
+
+
+def _from_snapshot_file(
+    config: ServerConfig, file: Path, shown_name: str, skip_hash_check: bool, bump: int
+) -> "Restored":
     from kvstore.server.data import restore as restoring
 
-    def run(file: Path) -> "Restored":
-        check_unpacked(file, path)
-        with Progress(
-            "restore", restoring.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True
-        ) as progress:
-            return restoring.restore(
-                config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance
-            )
-
-    if "://" not in path:
-        return run(Path(path))
-    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-        bucket.download(path, Path(folder) / "snapshot.db")
-        return run(Path(folder) / "snapshot.db")
+    check_unpacked(file, shown_name)
+    total_bytes = restoring.work_bytes(file, skip_hash_check=skip_hash_check)
+    with Progress("restore", total_bytes, in_bytes=True) as progress:
+        return restoring.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance)
 
 
 def _from_store(
@@ -220,7 +221,7 @@ def _from_store(
 ) -> "tuple[Restored, list[str]]":
     """Restore from a data directory, a backup or a shipped log. Return the result, and notes for the operator."""
     from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
-    from kvstore.server.recovery.point_in_time import WARNING, log_source
+    from kvstore.server.recovery.point_in_time import log_source
     from kvstore.server.recovery.rescue import directory_source
 
     folder = bucket.Bucket(path).folder or Path()  # used only for a data directory, which is always local
@@ -230,21 +231,35 @@ def _from_store(
         meter = Meter(progress.begin, progress.advance)
         if kind == "data directory":
             return restore_from(config, directory_source(folder, meter, target.before_index), bump)
-        keys = read_keys(key_file)
+        encryption_keys = read_keys(key_file)
         if kind == "backup":
-            return restore_from(config, backup_source(path, keys, meter), bump)
+            return restore_from(config, backup_source(path, encryption_keys, meter), bump)
         catalog = read_catalog(path)
         chosen = catalog.choose(timeline, target.time)
-        restored, notes = restore_from(config, log_source(catalog, chosen, target, keys, meter), bump, catalog.ends())
+        source = log_source(catalog, chosen, target, encryption_keys, meter)
+        restored, notes = restore_from(config, source, bump, catalog.ends())
 
     other_timelines = [other for other in catalog.timelines if other is not chosen]
     other_revision = max((base.revision for other in other_timelines for base in other.bases), default=0)
-    # The bumped revision must exceed all that clients have seen on other timelines. Those clusters kept writing after
-    # their last base backups, so half of the bump is required as a margin.
-    if bump and other_revision > restored.loaded.revision - bump // 2:
-        advice = f"give --bump-revision {other_revision + bump}"
-        notes.insert(0, f"{WARNING}another timeline has passed revision {other_revision}; {advice}")
+    if warning := _small_bump_warning(bump, restored.loaded.revision, other_revision):
+        notes.insert(0, warning)
     return restored, notes
+
+
+def _small_bump_warning(bump: int, bumped_revision: int, other_revision: int) -> str | None:
+    """Return a warning if the new cluster may reuse revisions that clients have seen on another timeline.
+
+    For example, an earlier restore with the same --bump-revision has started a cluster at about the same revision.
+    `other_revision` is the highest revision in the base backups of the other timelines. Their clusters kept writing
+    after those backups, so the new cluster must be ahead by a margin.
+    """
+    from kvstore.server.recovery.point_in_time import WARNING
+
+    margin = bump // 2
+    if bump == 0 or bumped_revision >= other_revision + margin:
+        return None
+    advice = f"give --bump-revision {other_revision + bump}"
+    return f"{WARNING}another timeline has passed revision {other_revision}; {advice}"
 
 
 def _report(config: ServerConfig, restored: "Restored", notes: list[str]) -> None:

@@ -32,13 +32,24 @@ def set_up(level: str | None, package: str) -> object:
 
     package: the app's top-level package. Its debug messages are shown if `level` is "debug".
     """
-    _buffer_lines("stdout")
-    _buffer_lines("stderr")
+    _make_line_buffered("stdout")
+    _make_line_buffered("stderr")
     logs.set_up(level or "info", style="auto", with_caller=False)  # looking up the caller of each log line is too slow
     if level is None:
         logging.getLogger("kvstore").setLevel(logging.NOTSET)  # so that the app's level for the root logger applies
     label_records()  # gives each record the kvstore_task_* attributes of the running task
     (handler,) = logging.root.handlers
+    _extend_processors(handler)
+
+    handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
+    _remove_on_basic_config(handler)
+    if level == "debug":  # the root logger stays at info, because libraries log secrets at debug level
+        logging.getLogger(package).setLevel(logging.DEBUG)
+    return _current_configuration()
+
+
+def _extend_processors(handler: logging.Handler) -> None:
+    """Add what an app needs to a member's log: `extra` fields, structlog's context variables and readable events."""
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
     handler.formatter.processors = [_add_fields, *handler.formatter.processors]
     processors = structlog.get_config()["processors"]
@@ -46,28 +57,31 @@ def set_up(level: str | None, package: str) -> object:
     # The last processor passes the event to `logging`. As an `Event`, the app's handlers print it as one line of text.
     processors.insert(-1, lambda _logger, _method, event: Event(event))
 
-    handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
-    _yield_to_basic_config(handler)
-    if level == "debug":  # the root logger stays at info, because libraries log secrets at debug level
-        logging.getLogger(package).setLevel(logging.DEBUG)
-    return _current_configuration()
-
 
 def _add_fields(_: object, __: str, event: Any) -> Any:
     """Add the record's `extra` fields and the running task to a log event."""
     record = event["_record"]
-    extra = {key: value for key, value in vars(record).items() if key not in _STANDARD_RECORD_FIELDS}
-    try:
-        json.dumps(extra, default=repr)  # only tests whether the fields can be rendered
-    except (TypeError, ValueError):  # the line must be logged even if `extra` has a cycle or a non-JSON key
-        extra = {str(key): repr(value) for key, value in extra.items()}
+    extra = _extra_fields(record)
     if getattr(record, "kvstore_task_id", ""):
         extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
     return extra | _unpack_json_message(event)
 
 
+def _extra_fields(record: logging.LogRecord) -> dict[str, Any]:
+    """Return the fields that the caller passed as `extra`, in a form that can be rendered as JSON."""
+    extra = {key: value for key, value in vars(record).items() if key not in _STANDARD_RECORD_FIELDS}
+    try:
+        json.dumps(extra, default=repr)
+    except (TypeError, ValueError):  # the line must be logged even if `extra` has a cycle or a non-JSON key
+        return {str(key): repr(value) for key, value in extra.items()}
+    return extra
+
+
 def _unpack_json_message(event: dict[str, Any]) -> dict[str, Any]:
-    """If the app's own structlog configuration has rendered the message as JSON, return its fields instead."""
+    """If the app's own structlog configuration has rendered the message as JSON, return its fields instead.
+
+    For example, the message '{"event": "paid", "order": 7}' becomes the message "paid" with the field order=7.
+    """
     text = event["event"]
     if not isinstance(text, str) or not text.startswith("{"):
         return event
@@ -101,7 +115,7 @@ def _is_printed_by_app(record: logging.LogRecord, worker_handler: logging.Handle
     return False
 
 
-def _yield_to_basic_config(handler: logging.Handler) -> None:
+def _remove_on_basic_config(handler: logging.Handler) -> None:
     """Patch `logging.basicConfig` to replace the worker's handler. Normally it does nothing if a handler exists.
 
     It would not be enough to add the worker's handler after importing the app. A `logging.info` call during the import
@@ -117,7 +131,7 @@ def _yield_to_basic_config(handler: logging.Handler) -> None:
     logging.basicConfig = configure
 
 
-def _buffer_lines(name: str) -> None:
+def _make_line_buffered(name: str) -> None:
     """Make a standard stream line-buffered.
 
     A block-buffered stream shows output late, and loses it if a task is killed. An unbuffered stream mixes up the lines

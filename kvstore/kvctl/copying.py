@@ -29,13 +29,13 @@ TTLS_UNSUPPORTED: Final = "the destination cannot store TTLs, so keys are writte
 class Warnings:
     printed: set[str] = field(default_factory=set)
 
-    def __call__(self, text: str, place: str = "") -> None:
-        """Print a warning unless it was printed before. `place` names the key or line that caused it."""
+    def __call__(self, text: str, location: str = "") -> None:
+        """Print a warning unless it was printed before. `location` names the key or line that caused it."""
         if text in self.printed:
             return
         self.printed.add(text)
-        if place:
-            text += f" (first at {place})"
+        if location:
+            text += f" (first at {location})"
         print(f"warning: {text}", file=sys.stderr)
 
 

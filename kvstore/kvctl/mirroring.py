@@ -1,10 +1,13 @@
-"""Replicates keys and their TTLs to another cluster.
+"""Replicates keys and their TTLs from a source cluster to a target cluster.
 
-Renewing a TTL causes no watch event, so the mirror polls the source for the TTLs that it has copied. A copied key
-always gets a TTL that lasts until the next poll. The copy is normally deleted when the mirror replicates the source's
-delete. If the mirror has stopped, the copy expires by its own TTL.
+A watch delivers the puts and deletes. Renewing a TTL causes no watch event, so the mirror also polls the source for the
+deadline of each key that has a TTL. A deadline is the Unix time at which a key expires.
 
-A deadline is the Unix time at which a key expires. Keys are named as in the source, unless a name says otherwise.
+A copy must not expire between two polls, so its TTL is at least TTL_SECONDS_MIN. For example, a key with 3 seconds left
+is copied with 30. If a client renews the original, the next poll renews the copy. If the original expires, the watch
+delivers a delete. The copy's own TTL takes effect only when the mirror has stopped or cannot reach a cluster.
+
+A copy may have another prefix than its original. In this module, `key` is always the key of the original.
 """
 
 import asyncio
@@ -52,6 +55,37 @@ class _Batch:
             return False
         return len(self.values) < ops_max and self.size + size <= TXN_BYTES_MAX
 
+    def add(self, key: bytes, value: bytes | None, size: int) -> None:
+        self.values[key] = value
+        self.size += size
+
+
+class _PollQueue:
+    """The keys whose TTL is polled, least recently polled first, each with the deadline that was last copied."""
+
+    def __init__(self) -> None:
+        self._deadlines: dict[bytes, float] = {}
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._deadlines
+
+    def copied_deadline(self, key: bytes) -> float:
+        return self._deadlines[key]
+
+    def move_to_end(self, key: bytes, deadline: float) -> None:
+        """Make the key the last to be polled, whether or not it is in the queue already."""
+        self.discard(key)
+        self._deadlines[key] = deadline
+
+    def discard(self, key: bytes) -> None:
+        self._deadlines.pop(key, None)
+
+    def keys_to_poll(self, urgent_before: float) -> list[bytes]:
+        """Return all keys that expire before `urgent_before`, and the first REFRESH_KEYS of the others."""
+        urgent = [key for key, deadline in self._deadlines.items() if deadline < urgent_before]
+        others = (key for key, deadline in self._deadlines.items() if deadline >= urgent_before)
+        return [*urgent, *islice(others, REFRESH_KEYS)]
+
 
 class Mirror:
     """Copies changes from the source cluster to the target.
@@ -68,8 +102,8 @@ class Mirror:
         self._target_prefix = target_prefix
         self._ops_max = ops_max
         self._copies_ttls = ttls
-        self._copied_deadlines: dict[bytes, float] = {}  # expiry times by source key, least recently polled first
-        self._revision = 0  # the source's revision up to which changes have been copied
+        self._poll_queue = _PollQueue()
+        self._copied_revision = 0  # the source's revision up to which changes have been copied
         self._write_lock = asyncio.Lock()  # keeps renewals from interleaving with replicated changes
         self._warn = Warnings()
         self.total = 0  # the number of changes copied
@@ -87,21 +121,21 @@ class Mirror:
             return
         try:
             if await _with_retries("destination", lambda: self._target.find_ttl(self._target_prefix)):
-                await self._track_copies()
+                await self._queue_existing_copies()
         except errors.PermissionDenied:
             self._warn("the user cannot read the destination, so TTLs that an earlier run copied are not renewed")
 
-    async def _track_copies(self) -> None:
+    async def _queue_existing_copies(self) -> None:
         async for page in pages(self._target, self._target_prefix, revision=0):  # 0 is the latest revision
             deadlines = await read_deadlines(self._target, [kv.key for kv in page])
-            for key, deadline in deadlines.items():
-                source_key = self._prefix + key.removeprefix(self._target_prefix)
-                if deadline:
-                    self._copied_deadlines[source_key] = deadline
+            for target_key, deadline in deadlines.items():
+                key = self._prefix + target_key.removeprefix(self._target_prefix)
+                if deadline is not None:
+                    self._poll_queue.move_to_end(key, deadline)
 
     async def follow(self, revision: int) -> None:
         """Copy every change, starting at `revision`."""
-        self._revision = revision - 1
+        self._copied_revision = revision - 1
         async with self._source.watch(self._prefix, prefix=True, start_revision=revision) as watch:
             async for response in watch:
                 changes = [
@@ -110,11 +144,11 @@ class Mirror:
                 await self._replicate(changes)
 
     async def _replicate(self, changes: list[Change], *, is_first_copy: bool = False) -> None:
-        deadlines = await self._source_deadlines([kv.key for _, kv, is_put in changes if is_put])
+        deadlines = await self._read_source_deadlines([kv.key for _, kv, is_put in changes if is_put])
         for batch in self._split_into_batches(changes, is_first_copy):
             async with self._write_lock:
                 await self._write(batch.values, deadlines)
-                self._revision = batch.revision
+                self._copied_revision = batch.revision
 
     def _split_into_batches(self, changes: list[Change], is_first_copy: bool) -> list[_Batch]:
         """Group the changes into transactions, and warn of what cannot be copied faithfully."""
@@ -135,96 +169,102 @@ class Mirror:
                 if not is_first_copy:
                     self._warn("a revision does not fit one transaction, so it is not copied atomically", quote(key))
                 batches.append(_Batch(revision))
-            batches[-1].values[key] = value
-            batches[-1].size += size
+            batches[-1].add(key, value, size)
         return batches
 
     async def _write(self, values: dict[bytes, bytes | None], deadlines: Deadlines) -> None:
-        """Write one transaction to the target, and track its TTLs. If the target lacks TTLs, stop copying them."""
-
-        def operation(key: bytes, value: bytes | None) -> txn.AnyRequest:
-            if value is None:
-                return txn.delete(self._target_key(key))
-            # A key that is missing from `deadlines` was already deleted at the source, so its TTL is unknown. Give the
-            # copy a short TTL, in case the mirror stops before it replicates the delete.
-            ttl = _ttl_of_copy(deadlines[key]) if key in deadlines else TTL_SECONDS_MIN
-            return txn.put(self._target_key(key), value, ttl=ttl if self._copies_ttls else None)
-
-        async def send() -> TxnResult:
-            try:
-                return await self._target.txn(then=[operation(*pair) for pair in values.items()])
-            except (errors.Unimplemented, errors.UpgradeRequired):  # the target is etcd, or some members are too old
-                if not self._copies_ttls:
-                    raise
-                self._warn(f"{TTLS_UNSUPPORTED} once the mirror stops")
-                self._copies_ttls = False
-                return await send()
-
-        await _write_with_retries(send)
+        """Write one transaction to the target, and start or stop polling the TTLs of its keys."""
+        await _write_with_retries(lambda: self._send_txn(values, deadlines))
         self.total += len(values)
         for key, value in values.items():
-            self._track(key, None if value is None else deadlines.get(key))
+            if value is None:
+                self._poll_queue.discard(key)
+            else:
+                self._schedule_poll(key, deadlines.get(key))
+
+    async def _send_txn(self, values: dict[bytes, bytes | None], deadlines: Deadlines) -> TxnResult:
+        """Send the transaction. If the target does not support TTLs, stop copying them, and send it again."""
+        operations = [self._operation(key, value, deadlines) for key, value in values.items()]
+        try:
+            return await self._target.txn(then=operations)
+        except (errors.Unimplemented, errors.UpgradeRequired):  # the target is etcd, or some members are too old
+            if not self._copies_ttls:
+                raise
+            self._warn(f"{TTLS_UNSUPPORTED} once the mirror stops")
+            self._copies_ttls = False
+            return await self._send_txn(values, deadlines)
+
+    def _operation(self, key: bytes, value: bytes | None, deadlines: Deadlines) -> txn.AnyRequest:
+        target_key = self._target_key(key)
+        if value is None:
+            return txn.delete(target_key)
+        if not self._copies_ttls:
+            return txn.put(target_key, value)
+        if key not in deadlines:
+            # The source has already deleted the key, so its TTL is unknown. Give the copy a short TTL, in case the
+            # mirror stops before it replicates the delete.
+            return txn.put(target_key, value, ttl=TTL_SECONDS_MIN)
+        return txn.put(target_key, value, ttl=_ttl_of_copy(deadlines[key]))
 
     async def refresh(self) -> None:
         """Poll the source's TTLs that are about to expire or were polled longest ago, and copy any renewals."""
         urgent_before = time.time() + TTL_SECONDS_MIN
-        keys = [key for key, deadline in self._copied_deadlines.items() if deadline < urgent_before]
-        keys += islice(
-            (key for key, deadline in self._copied_deadlines.items() if deadline >= urgent_before), REFRESH_KEYS
-        )
+        keys = self._poll_queue.keys_to_poll(urgent_before)
         for start in range(0, len(keys), self._ops_max):
             async with self._write_lock:
                 batch = keys[start : start + self._ops_max]
-                still_tracked = [key for key in batch if key in self._copied_deadlines]
-                await self._renew(still_tracked, urgent_before)
+                still_queued = [key for key in batch if key in self._poll_queue]  # the watch may have removed some
+                await self._poll_and_renew(still_queued, urgent_before)
 
-    async def _renew(self, keys: list[bytes], urgent_before: float) -> None:
-        """Poll the source's TTLs of these keys, and update the copies whose TTL is stale."""
-        deadlines = await self._source_deadlines(keys)
-        new_deadlines = {
-            key: deadline for key, deadline in deadlines.items() if self._is_stale(key, deadline, urgent_before)
-        }
+    async def _poll_and_renew(self, keys: list[bytes], urgent_before: float) -> None:
+        """Read the source's deadlines of these keys, and renew the copies that need it."""
+        deadlines = await self._read_source_deadlines(keys)
+        renewals: Deadlines = {}
         for key in keys:
-            if key in deadlines:
-                # An unchanged deadline is tracked again too, so that the key is polled last.
-                self._track(key, new_deadlines.get(key, self._copied_deadlines[key]))
-            else:  # the source has deleted the key
-                self._track(key, None)
-        if not new_deadlines:
+            if key not in deadlines:  # the source has deleted the key
+                self._poll_queue.discard(key)
+            elif self._needs_renewal(key, deadlines[key], urgent_before):
+                renewals[key] = deadlines[key]
+                self._schedule_poll(key, deadlines[key])
+            else:
+                self._schedule_poll(key, self._poll_queue.copied_deadline(key))
+        if not renewals:
             return
-        result = await _write_with_retries(
-            lambda: self._target.txn(
-                then=[txn.expire(self._target_key(key), _ttl_of_copy(new_deadlines[key])) for key in new_deadlines]
-            )
-        )
-        for key, renewed in zip(new_deadlines, result.responses, strict=True):
-            if isinstance(renewed, ExpireResult) and not renewed.exists:
-                await self._revive(key, deadlines)
 
-    def _is_stale(self, key: bytes, deadline: float | None, urgent_before: float) -> bool:
+        result = await _write_with_retries(lambda: self._send_renewals(renewals))
+        for key, response in zip(renewals, result.responses, strict=True):
+            if isinstance(response, ExpireResult) and not response.exists:
+                await self._rewrite_expired_copy(key, deadlines)
+
+    async def _send_renewals(self, renewals: Deadlines) -> TxnResult:
+        operations = [txn.expire(self._target_key(key), _ttl_of_copy(deadline)) for key, deadline in renewals.items()]
+        return await self._target.txn(then=operations)
+
+    def _needs_renewal(self, key: bytes, deadline: float | None, urgent_before: float) -> bool:
         """Return whether the copy needs a new TTL, because the source's was removed, runs out soon or has changed."""
         if deadline is None or deadline < urgent_before:
             return True
-        return abs(deadline - self._copied_deadlines[key]) > DRIFT_SECONDS
+        return abs(deadline - self._poll_queue.copied_deadline(key)) > DRIFT_SECONDS
 
-    async def _revive(self, key: bytes, deadlines: Deadlines) -> None:
+    async def _rewrite_expired_copy(self, key: bytes, deadlines: Deadlines) -> None:
         """Write a key to the target again, after its copy expired during an outage.
 
         If the source has a newer value, write nothing. The watch will copy that value, so changes stay in order.
         """
         current = await _with_retries("source", lambda: self._source.get(key))
         for kv in current.kvs:
-            if kv.mod_revision <= self._revision:
+            if kv.mod_revision <= self._copied_revision:
                 self._warn("copies expired before their renewal arrived, and are written again", quote(key))
                 await self._write({key: kv.value}, deadlines)
 
-    def _track(self, key: bytes, deadline: float | None) -> None:
-        """Move the key to the end of the polling order. Without a deadline, stop polling the key."""
-        self._copied_deadlines.pop(key, None)
-        if deadline and self._copies_ttls:
-            self._copied_deadlines[key] = deadline
+    def _schedule_poll(self, key: bytes, deadline: float | None) -> None:
+        """Poll the key after all others, or no longer if its copy has no TTL."""
+        if deadline is not None and self._copies_ttls:
+            self._poll_queue.move_to_end(key, deadline)
+        else:
+            self._poll_queue.discard(key)
 
-    async def _source_deadlines(self, keys: Sequence[bytes]) -> Deadlines:
+    async def _read_source_deadlines(self, keys: Sequence[bytes]) -> Deadlines:
         if not self._copies_ttls:
             return {}
         return await _with_retries("source", lambda: read_deadlines(self._source, keys))

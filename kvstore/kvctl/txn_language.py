@@ -39,7 +39,16 @@ _WORD: Final = re.compile(rf"\s*(?:(?P<double>{_QUOTED})|'(?P<single>[^']*)'|(?P
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([0-7]{3})|(.))")
 _BYTES_BY_ESCAPE: Final = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34, "'": 39}
 _METHODS_BY_OPERATOR: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "greater"}
-_SWITCHES: Final = {  # the operations, with their options that take no value
+_NUMERIC_TARGETS: Final[dict[str, Callable[[bytes], object]]] = {
+    "ver": txn.version,
+    "version": txn.version,
+    "c": txn.create_revision,
+    "create": txn.create_revision,
+    "m": txn.mod_revision,
+    "mod": txn.mod_revision,
+    "lease": txn.lease,
+}
+_SWITCHES_BY_OPERATION: Final = {  # the operations, with their options that take no value
     "put": ("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"),
     "get": ("--prefix", "--from-key", "--keys-only", "--count-only"),
     "del": ("--prefix", "--from-key", "--prev-kv"),
@@ -103,22 +112,13 @@ def compare(line: str) -> rpc_pb2.Compare:
     method = _METHODS_BY_OPERATOR[match["op"]]
     if target in ("val", "value"):
         return _build_compare(txn.value(key), method, value)
-    numeric_targets: dict[str, Callable[[bytes], object]] = {
-        "ver": txn.version,
-        "version": txn.version,
-        "c": txn.create_revision,
-        "create": txn.create_revision,
-        "m": txn.mod_revision,
-        "mod": txn.mod_revision,
-        "lease": txn.lease,
-    }
-    if target not in numeric_targets:
+    if target not in _NUMERIC_TARGETS:
         raise Failure(f"malformed comparison: {line}; {target} is not one of value, version, create, mod and lease")
     try:
         number = int(value, 16 if target == "lease" else 10)
     except ValueError:
         raise Failure(f"malformed comparison: {line}; {target} must be compared with a quoted number") from None
-    return _build_compare(numeric_targets[target](key), method, number)
+    return _build_compare(_NUMERIC_TARGETS[target](key), method, number)
 
 
 def _build_compare(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
@@ -130,11 +130,11 @@ def _build_compare(target: object, method: str, operand: bytes | int) -> rpc_pb2
 
 def operation(line: str) -> txn.AnyRequest:
     subcommand, *arguments = words(line)
-    if subcommand not in _SWITCHES:
+    if subcommand not in _SWITCHES_BY_OPERATION:
         raise Failure(
             f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl, expire or signal"
         )
-    options = _parser(subcommand).parse_args(arguments)
+    options = _build_parser(subcommand).parse_args(arguments)
     key = os.fsencode(options.key)
     if subcommand == "put":
         return txn.put(
@@ -194,7 +194,7 @@ class _Parser(argparse.ArgumentParser):
         raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
 
 
-def _parser(subcommand: str) -> _Parser:
+def _build_parser(subcommand: str) -> _Parser:
     if subcommand == "signal":
         parser = _Parser("task signal", add_help=False)
         parser.add_argument("key", metavar="id")
@@ -211,7 +211,7 @@ def _parser(subcommand: str) -> _Parser:
         parser.add_argument("--ttl")
     if subcommand in ("get", "del"):
         parser.add_argument("range_end", nargs="?")
-    for flag in _SWITCHES[subcommand]:
+    for flag in _SWITCHES_BY_OPERATION[subcommand]:
         parser.add_argument(flag, action="store_true")
     if subcommand == "get":
         parser.add_argument("--rev", type=int, default=0)

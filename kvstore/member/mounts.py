@@ -20,10 +20,10 @@ def temporary_folder_warnings(config: ServerConfig, table: Path = Path("/proc/se
         mounts = _read_mounts(table)
         for folder in _folders(config):
             mount_line = _mount_of(folder, mounts)
+            is_container_file_system = " - overlay " in mount_line
             if "/systemd-private-" in mount_line:
                 yield f"systemd deletes {folder} when the service stops (PrivateTmp); use another folder"
-            # The container's own file system.
-            elif " - overlay " in mount_line and folder.is_relative_to("/mnt/backups"):
+            elif is_container_file_system and folder.is_relative_to("/mnt/backups"):
                 yield f"{folder} is deleted with the container; mount a volume on /mnt/backups"
 
 

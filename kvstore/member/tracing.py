@@ -48,6 +48,14 @@ class _Fsync(NamedTuple):
     last_index: int  # of the log when the fsync ended
 
 
+class _AnsweredWrite(NamedTuple):
+    """A write that has its response. Its span stays open until its whole batch of entries is applied."""
+
+    span: Span
+    began: float
+    responded: float
+
+
 def _is_write(method: str, call: Call) -> bool:
     if method == TXN:
         return not is_read_only(TxnRequest.FromString(call.request))
@@ -79,8 +87,7 @@ class Tracing:
         self._propagator = TraceContextTextMapPropagator()
         self._epoch = time.time() - Histogram.now()  # the Unix time at which the histograms' clock was zero
         self._fsyncs: deque[_Fsync] = deque(maxlen=FSYNCS_KEPT)
-        # (span, start, response time) of the writes in the entries that are being applied
-        self._answered_writes: list[tuple[Span, float, float]] = []
+        self._answered_writes: list[_AnsweredWrite] = []
         FSYNCS.on_observed = self._fsync_ended
         APPLIES.on_observed = self._apply_ended
 
@@ -117,7 +124,7 @@ class Tracing:
             if error is not None:
                 span.set_status(Status(StatusCode.ERROR, error.message))
             elif _is_write(method, call):
-                self._answered_writes.append((span, began, now))  # `_apply_ended` adds the parts and ends the span
+                self._answered_writes.append(_AnsweredWrite(span, began, responded=now))
                 return
             span.end(self._unix_nanoseconds(now))
 
@@ -141,18 +148,19 @@ class Tracing:
         index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
         writes = self._answered_writes
         self._answered_writes = []
-        for span, began, ended in writes:
-            span.set_attribute("raft.index", index)
-            starts = {"propose": began}
-            if fsync := self._fsync_of(index, began):
-                starts["fsync"] = fsync.began
-                starts["commit"] = fsync.ended
+        for write in writes:
+            write.span.set_attribute("raft.index", index)
+            part_starts = {"propose": write.began}
+            if fsync := self._fsync_of(index, write.began):
+                part_starts["fsync"] = fsync.began
+                part_starts["commit"] = fsync.ended
             # The histogram may be updated late, which can put `apply_began` after the response.
-            starts["apply"] = min(apply_began, ended)
-            self._add_parts(span, starts, ended)
-            span.end(self._unix_nanoseconds(ended))
+            part_starts["apply"] = min(apply_began, write.responded)
+            self._add_parts(write.span, part_starts, write.responded)
+            write.span.end(self._unix_nanoseconds(write.responded))
 
     def _fsync_of(self, index: int, request_began: float) -> _Fsync | None:
+        """Return the fsync that wrote the entry with this index, if it has ended and is still remembered."""
         for fsync in self._fsyncs:
             if fsync.ended > request_began and fsync.last_index >= index:
                 return fsync

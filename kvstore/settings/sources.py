@@ -43,9 +43,9 @@ def merge_sources(
         check_known(SETTINGS, flag, f"--{flag}")
 
     notes: list[str] = []
-    settings = _without_aliases(_from_flags(flags))
+    settings = _resolve_aliases(_from_flags(flags))
     for prefix in ("KVSTORE_", "ETCD_"):
-        _add_missing(settings, _without_aliases(_from_variables(prefix, environment, notes)))
+        _add_missing(settings, _resolve_aliases(_from_variables(prefix, environment, notes)))
     empty_keys: set[str] = set()
     if "config-file" in settings:
         empty_keys = _merge_file(settings, environment, notes, alone=file_alone)
@@ -53,8 +53,7 @@ def merge_sources(
     _apply_feature_gates(settings)
 
     for flag, value in settings.items():
-        if note := _check_supported(SETTINGS[flag], value.text, value.origin):
-            notes.append(note)
+        _note_or_refuse_unsupported(SETTINGS[flag], value, notes)
     return Sources(Values(SETTINGS, settings), notes, empty_keys - settings.keys())
 
 
@@ -87,7 +86,7 @@ def _merge_file(settings: RawValues, environment: Mapping[str, str], notes: list
 
     path, file_origin = settings["config-file"]
     file_entries = read_file(Path(path), notes)
-    file_settings = _without_aliases({flag: value for flag, value in file_entries.items() if value.text})
+    file_settings = _resolve_aliases({flag: value for flag, value in file_entries.items() if value.text})
     if alone:
         others = [origin for _, origin in settings.values() if origin != file_origin]
         if others:
@@ -107,7 +106,7 @@ def _merge_file(settings: RawValues, environment: Mapping[str, str], notes: list
     return {flag for flag, value in file_entries.items() if not value.text}
 
 
-def _without_aliases(settings: RawValues) -> RawValues:
+def _resolve_aliases(settings: RawValues) -> RawValues:
     """Replace aliases with their flags. If both are given, the flag takes precedence."""
     aliases = {SETTINGS[flag].alias: value for flag, value in settings.items() if SETTINGS[flag].alias}
     return aliases | {flag: value for flag, value in settings.items() if not SETTINGS[flag].alias}
@@ -128,17 +127,22 @@ def _apply_feature_gates(settings: RawValues) -> None:
             settings.setdefault(flag, RawValue(value, f"{gate} in {origin}"))
 
 
-def _check_supported(setting: Setting, text: str, origin: str) -> str:
-    """Return a log note if the setting is ignored, else "". Raises SettingsError for an unsupported value."""
+def _note_or_refuse_unsupported(setting: Setting, value: RawValue, notes: list[str]) -> None:
+    """Handle a setting of etcd for which kvstore supports only the values in `setting.accepts`.
+
+    Any other value adds a note for the log if the setting may be ignored, and otherwise raises SettingsError.
+    """
     if setting.accepts is None:  # the setting is fully supported
-        return ""
-    value = lower_bool(text) if setting.kind == "bool" else text
+        return
+    normalized = lower_bool(value.text) if setting.kind == "bool" else value.text
+    if normalized in setting.accepts:
+        return
     if setting.ignored:
-        return "" if value in setting.accepts else f"{origin} has no effect in this version"
-    if value not in setting.accepts:
-        allowed = " or ".join(repr(value) for value in setting.accepts if value)
-        hint = f"; omit it or set it to {allowed}" if allowed else "; omit it"
-        if setting.instead:
-            hint += f". {setting.instead}"
-        raise SettingsError(f"{origin}={text}: not supported by this version{hint}")
-    return ""
+        notes.append(f"{value.origin} has no effect in this version")
+        return
+
+    choices = " or ".join(repr(choice) for choice in setting.accepts if choice)
+    hint = f"; omit it or set it to {choices}" if choices else "; omit it"
+    if setting.instead:
+        hint += f". {setting.instead}"
+    raise SettingsError(f"{value.origin}={value.text}: not supported by this version{hint}")

@@ -1,14 +1,11 @@
 """`kvctl check`: compare the keys of all members, and repair those that differ.
 
-The result for a member is a row: a dict whose keys are among TITLES. Three of them are present only after a finding:
-
-    wrong    the first keys in which the member differs from the majority
-    alarm    "CORRUPT", if the member has that alarm
-    error    why the member could not be compared
+The members hash their keys in parts, one request for each part. This module adds up the results for each member.
 """
 
 import sys
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any, Final
 from zlib import crc32
 
@@ -21,12 +18,54 @@ from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.pb.peer_pb2 import CheckResponse
 
 
 REPAIR_SECONDS: Final = 600.0  # long, because the healthy members are compared before the repair starts
 PART_SECONDS: Final = 60.0  # the timeout for comparing one part of the keys
 WRONG_KEYS_SHOWN: Final = 10
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "alarm", "error")
+
+
+@dataclass(slots=True)
+class _MemberReport:
+    """The result for one member. `findings` is empty for a healthy member, and otherwise has some of these entries:
+
+    wrong: the first keys in which the member differs from the majority.
+    alarm: "CORRUPT", if the member has that alarm.
+    error: why the member could not be compared.
+    """
+
+    name: str
+    hash: int = 0  # of all parts so far
+    revision: int = 0
+    compact_revision: int = 0
+    findings: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def was_compared(self) -> bool:
+        return "error" not in self.findings
+
+    @property
+    def is_corrupt(self) -> bool:
+        if "wrong" in self.findings:
+            return True
+        # A member with an alarm that did not respond may be down for a repair, which must not be started twice.
+        return "alarm" in self.findings and self.was_compared
+
+    def add_hash(self, part_hash: int) -> None:
+        self.hash = crc32(part_hash.to_bytes(4, "big"), self.hash)
+
+    def add_wrong_keys(self, keys: Iterable[bytes]) -> None:
+        all_keys = [*self.findings.get("wrong", []), *keys]
+        self.findings["wrong"] = all_keys[:WRONG_KEYS_SHOWN]
+
+    def row(self) -> dict[str, Any]:
+        """Return the values to print, by their column titles."""
+        row: dict[str, Any] = {"member": self.name}
+        if self.was_compared:  # otherwise some keys were not hashed, and the hash is meaningless
+            row.update(hash=self.hash, revision=self.revision, compact_revision=self.compact_revision)
+        return row | self.findings
 
 
 async def check(
@@ -48,14 +87,14 @@ async def check(
 
     kvctl check --repair
     """
-    rows, disputed_keys = await _compare(session.client)
+    reports, disputed_keys = await _compare_members(session.client)
     for alarm in (await session.client.alarms()).alarms:
-        if alarm.type == "CORRUPT" and alarm.member_id in rows:
-            rows[alarm.member_id]["alarm"] = alarm.type
-    corrupt_ids = [member for member, row in rows.items() if _is_corrupt(row)]
+        if alarm.type == "CORRUPT" and alarm.member_id in reports:
+            reports[alarm.member_id].findings["alarm"] = alarm.type
+    corrupt_ids = [member_id for member_id, report in reports.items() if report.is_corrupt]
     if repair:
         await _repair(session.client, corrupt_ids)
-    _print_members(session, rows.values())
+    _print_members(session, [report.row() for report in reports.values()])
 
     if disputed_keys:
         raise Failure(
@@ -67,17 +106,10 @@ async def check(
             say("the corrupt members are being repaired; `kvctl check` shows when the repair is done")
             return
         raise Failure("the members' data differs: `kvctl check --repair` repairs the corrupt members")
-    if any("error" in row for row in rows.values()):
+    if not all(report.was_compared for report in reports.values()):
         raise Failure("not every member could be compared")
     if session.is_for_people:
         say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, TTLs and quotas")
-
-
-def _is_corrupt(row: dict[str, Any]) -> bool:
-    if "wrong" in row:
-        return True
-    # Ignore the alarm of a member that did not respond. It may be down for a repair, which must not be started twice.
-    return "alarm" in row and "error" not in row
 
 
 def _print_members(session: Session, rows: Iterable[dict[str, Any]]) -> None:
@@ -103,40 +135,39 @@ def _labelled_line(row: dict[str, str]) -> str:
     return ", ".join(f"{title}: {text}" for title, text in row.items())
 
 
-async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[bytes]]:
-    """Compare the keys part by part. Return the rows by member ID, and the keys on which no majority agrees."""
-    from kvstore.pb.peer_pb2 import CheckRequest
-    from kvstore.pb.peer_pb2_grpc import PeersStub
-
-    rows: dict[int, dict[str, Any]] = {}
+async def _compare_members(client: "Client") -> tuple[dict[int, _MemberReport], list[bytes]]:
+    """Return the reports by member ID, and the keys on which no majority agrees."""
+    reports: dict[int, _MemberReport] = {}
     disputed_keys: list[bytes] = []
-    key = b""  # where the next part starts; empty before the first part and after the last
-    revision = 0  # the first part is compared at the current revision, which the later parts reuse
-    while key or not rows:  # there are no rows before the first part
-        request = CheckRequest(key=key, revision=revision)
-        part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, PART_SECONDS)
-        key = part.next_key
-        revision = part.revision
+    async for part in _request_parts(client):
         disputed_keys += part.disputed
         for result in part.members:
             name = result.member.name or f"{result.member.ID:x}"
-            row = rows.setdefault(result.member.ID, {"member": name, "hash": 0})
-            row["hash"] = crc32(result.hash.to_bytes(4, "big"), row["hash"])  # combines the hashes of the parts
-            row["revision"] = revision
-            row["compact_revision"] = part.compact_revision
+            report = reports.setdefault(result.member.ID, _MemberReport(name))
+            report.add_hash(result.hash)
+            report.revision = part.revision
+            report.compact_revision = part.compact_revision
             if result.wrong:
-                row["wrong"] = [*row.get("wrong", []), *result.wrong][:WRONG_KEYS_SHOWN]
+                report.add_wrong_keys(result.wrong)
             if result.error:
-                row["error"] = result.error
-        if key:
-            _show_progress(f"compared up to {quote(key[:60])}")
-    _show_progress("")  # clears the line
+                report.findings["error"] = result.error
+    return reports, disputed_keys
 
-    for row in rows.values():
-        if "error" in row:  # some of the member's keys were not hashed, so its hash is meaningless
-            for title in ("hash", "revision", "compact_revision"):
-                del row[title]
-    return rows, disputed_keys
+
+async def _request_parts(client: "Client") -> "AsyncIterator[CheckResponse]":
+    """Yield the result of each part, and show the progress. All parts are compared at the revision of the first."""
+    from kvstore.pb.peer_pb2 import CheckRequest
+    from kvstore.pb.peer_pb2_grpc import PeersStub
+
+    request = CheckRequest()  # from the first key, at the current revision
+    while True:
+        part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, PART_SECONDS)
+        yield part
+        if not part.next_key:
+            break
+        _show_progress(f"compared up to {quote(part.next_key[:60])}")
+        request = CheckRequest(key=part.next_key, revision=part.revision)
+    _show_progress("")  # clears the line
 
 
 def _show_progress(text: str) -> None:

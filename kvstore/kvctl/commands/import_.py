@@ -109,7 +109,7 @@ async def import_(
             finally:
                 open_journal.close(finished)  # an unfinished import keeps its journal, so that it can resume
             counts = {"acknowledged": importer.acknowledged, "resumed": importer.resumed, "left_out": left_out.reasons}
-            session.show(counts, importer.tally())
+            session.show(counts, importer.summary())
     if left_out.reasons:
         raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
 
@@ -123,7 +123,9 @@ async def _put(
             await importer.put_all(items, concurrency, progress)
     except errors.ClientError as error:
         failure = explain(error)
-        raise Failure(f"{failure}; {importer.tally()}; run the same command again to continue", failure.code) from None
+        raise Failure(
+            f"{failure}; {importer.summary()}; run the same command again to continue", failure.code
+        ) from None
 
 
 def _preview(session: Session, items: Iterator[Item], format_name: str) -> None:

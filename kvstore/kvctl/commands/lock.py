@@ -24,6 +24,7 @@ StopSignal: TypeAlias = "asyncio.Future[signal.Signals]"
 T = TypeVar("T")
 
 LOCK_LOST_MESSAGE: Final = "the lock was lost: kvctl could not renew its lease within --ttl"
+LEADERSHIP_LOST_MESSAGE: Final = "kvctl could not renew its lease in time: another candidate may now be the leader"
 
 
 @contextmanager
@@ -32,7 +33,7 @@ def catching_stop_signals() -> Iterator[StopSignal]:
     loop = asyncio.get_running_loop()
     stop_signal: StopSignal = loop.create_future()
     for number in STOP_SIGNALS:
-        loop.add_signal_handler(number, _signalled, stop_signal, number)
+        loop.add_signal_handler(number, _record_first_signal, stop_signal, number)
     try:
         yield stop_signal
     finally:
@@ -40,12 +41,12 @@ def catching_stop_signals() -> Iterator[StopSignal]:
             loop.remove_signal_handler(number)
 
 
-def _signalled(stop_signal: StopSignal, number: signal.Signals) -> None:
+def _record_first_signal(stop_signal: StopSignal, number: signal.Signals) -> None:
     if not stop_signal.done():
         stop_signal.set_result(number)
 
 
-async def unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, T]) -> T:
+async def run_unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, T]) -> T:
     """Return the result of `work`. If a signal arrives first, cancel `work` and raise CancelledError."""
     task = asyncio.create_task(work)
     try:
@@ -55,14 +56,15 @@ async def unless_stopped(stop_signal: StopSignal, work: Coroutine[Any, Any, T]) 
     return await task
 
 
-async def is_stopped_before(stop_signal: StopSignal, lost: Coroutine[Any, Any, None]) -> bool:
-    """Return whether a signal arrived before `lost` completed."""
-    task = asyncio.create_task(lost)
+async def _hold_until_stopped(stop_signal: StopSignal, lease_lost: Coroutine[Any, Any, None], message: str) -> None:
+    """Wait for a signal. If `lease_lost` completes first, raise Failure with the message."""
+    task = asyncio.create_task(lease_lost)
     try:
         await wait_for_any(task, stop_signal)
     finally:
         task.cancel()
-    return stop_signal.done()
+    if not stop_signal.done():
+        raise Failure(message)
 
 
 async def wait_for_any(*futures: "asyncio.Future[Any]") -> None:
@@ -101,14 +103,13 @@ async def lock(
     with catching_stop_signals() as stop_signal:
         async with AsyncExitStack() as stack:
             acquiring = stack.enter_async_context(session.client.lock(os.fsencode(name), ttl))
-            acquired_lock = await unless_stopped(stop_signal, acquiring)
+            acquired_lock = await run_unless_stopped(stop_signal, acquiring)
             if command:
                 code = await run_locked(acquired_lock, command, stop_signal)
             else:
                 write_result(await session.client.get(acquired_lock.key), session.write_out)
                 flush()
-                if not await is_stopped_before(stop_signal, acquired_lock.lost()):
-                    raise Failure(LOCK_LOST_MESSAGE)
+                await _hold_until_stopped(stop_signal, acquired_lock.lost(), LOCK_LOST_MESSAGE)
     if code:
         raise typer.Exit(code)
 
@@ -172,11 +173,10 @@ async def elect(
 async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
     with catching_stop_signals() as stop_signal:
         async with session.client.election(name) as election:
-            await unless_stopped(stop_signal, election.campaign(proposal))
+            await run_unless_stopped(stop_signal, election.campaign(proposal))
             write_result(await session.client.get(election.key), session.write_out)
             flush()
-            if not await is_stopped_before(stop_signal, election.lost()):
-                raise Failure("kvctl could not renew its lease in time: another candidate may now be the leader")
+            await _hold_until_stopped(stop_signal, election.lost(), LEADERSHIP_LOST_MESSAGE)
 
 
 async def observe(session: Session, name: bytes) -> None:

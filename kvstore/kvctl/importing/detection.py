@@ -14,7 +14,7 @@ from kvstore.kvctl.importing.entries import fields_of, is_entry
 from kvstore.kvctl.importing.env import ASSIGNMENT
 from kvstore.kvctl.importing.records import Format, Reading, Unreadable
 from kvstore.kvctl.importing.table import find_layout
-from kvstore.kvctl.importing.text import has_content, lines
+from kvstore.kvctl.importing.text import has_content, lines_from_start
 from kvstore.kvctl.importing.trees import Node, parse_json
 
 _SNIFF_LINES: Final = 100  # how many lines are used to detect the format
@@ -94,7 +94,7 @@ def _is_toml(line: str) -> bool:
 
 def _content_lines(file: IO[str]) -> Iterator[str]:
     """Yield the stripped lines that are neither blank nor comments."""
-    return (line.strip() for line in lines(file) if has_content(line))
+    return (line.strip() for line in lines_from_start(file) if has_content(line))
 
 
 def _first_line_as_json(file: IO[str]) -> Node | None:

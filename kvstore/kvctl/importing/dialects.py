@@ -23,11 +23,11 @@ def _read_python(text: str) -> Records:
     for key, value, (source, line_number), is_invalid in parse_stream(io.StringIO(text)):
         # python-dotenv counts the blank lines before an assignment as its beginning.
         blank_lines = source.count("\n") - source.lstrip().count("\n")
-        place = f"line {line_number + blank_lines}"
+        location = f"line {line_number + blank_lines}"
         if key is not None and value is not None:
-            yield text_record(place, key, value)
+            yield text_record(location, key, value)
         elif key is not None or is_invalid:
-            yield Problem(place, "not of the form NAME=VALUE, or a quote is misplaced")
+            yield Problem(location, "not of the form NAME=VALUE, or a quote is misplaced")
 
 
 def _read_node(text: str) -> Records:
@@ -36,7 +36,7 @@ def _read_node(text: str) -> Records:
     line_number = 1
     while start < len(text):
         end = text.index("\n", start)
-        place = f"line {line_number}"
+        location = f"line {line_number}"
         if assignment := _NODE_NAME.match(text, start):
             quoted = _NODE_QUOTED.match(text, assignment.end())
             if quoted:
@@ -44,24 +44,24 @@ def _read_node(text: str) -> Records:
                 value = quoted["with_quotes"]
             else:
                 value = text[assignment.end() : end].partition("#")[0].strip()
-            yield _node_record(place, assignment["name"], value)
+            yield _node_record(location, assignment["name"], value)
         elif has_content(text[start:end]):
-            yield Problem(place, "not of the form NAME=VALUE")
+            yield Problem(location, "not of the form NAME=VALUE")
         line_number += text.count("\n", start, end + 1)
         start = end + 1
 
 
-def _node_record(place: str, name: str, value: str) -> Record | Problem:
+def _node_record(location: str, name: str, value: str) -> Record | Problem:
     """Return the record for a value that may still have its quotes. Only double quotes allow escapes."""
     if not value.startswith(("'", '"', "`")):
-        return text_record(place, name, value)
+        return text_record(location, name, value)
 
     quote_mark = value[0]
     if not value[1:].endswith(quote_mark):
-        return Problem(place, "the quote is never closed, or text follows it")
+        return Problem(location, "the quote is never closed, or text follows it")
     if quote_mark == '"':
         value = value.replace("\\n", "\n").replace("\\r", "\r")
-    return text_record(place, name, value[1:-1])
+    return text_record(location, name, value[1:-1])
 
 
 def _read_properties(text: str) -> Records:

@@ -7,7 +7,7 @@ An entry is an object with a key and a value. Each tool arranges its entries dif
     consul     [{"key": ..., "flags": 0, "value": ...}, ...]
 
 A `Node` is a parsed JSON value with its line number. The readers yield a record for each valid entry, and a `Problem`
-for each invalid one. `place` is a position for messages, such as "line 7".
+for each invalid one.
 """
 
 import json
@@ -76,21 +76,21 @@ def read_dump(documents: list[Node], options: Reading) -> Records:
             yield from read_entry(document, f"line {document.line}", options)
 
 
-def _read_etcd_response(fields: Fields, place: str, options: Reading) -> Records:
+def _read_etcd_response(fields: Fields, location: str, options: Reading) -> Records:
     entries = fields["kvs"].value if "kvs" in fields else []
     if not isinstance(entries, list):
-        yield Problem(place, '"kvs" is not a list')
+        yield Problem(location, '"kvs" is not a list')
         return
 
     # etcdctl omits empty values, so a dump of empty values looks like one that was made with --keys-only.
     has_only_keys = bool(entries) and not any("value" in fields_of(entry) for entry in entries)
     if has_only_keys and not options.allow_empty:
-        yield Problem(place, "no key has a value; make the dump without --keys-only")
+        yield Problem(location, "no key has a value; make the dump without --keys-only")
         return
 
     has_only_count = is_set(fields, "count") and not entries
     if has_only_count or is_set(fields, "more"):  # "more" means that --limit has cut the dump short
-        yield Problem(place, "the dump is incomplete; make it without --limit and --count-only")
+        yield Problem(location, "the dump is incomplete; make it without --limit and --count-only")
     # An incomplete dump is still read, because --skip-invalid imports the entries that it has.
     yield from _read_entries(entries, options)
 

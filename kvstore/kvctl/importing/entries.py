@@ -7,8 +7,13 @@ and `value_utf8` instead.
     Consul          {"key": "a", "value": "Yg==", "flags": 0}
     by hand         {"key_utf8": "a", "value_utf8": "b"}
 
-A word such as "mode" is also valid base64. If nothing shows which of the two is meant, the entry is refused. The user
-then decides: `options.base64` is True for --base64, False for --no-base64, and None without either flag.
+A word such as "mode" is also valid base64, so {"key": "mode", "value": "fast"} has two possible meanings. The first of
+these rules that applies decides:
+
+1. With --no-base64 (`options.base64` is False), the key and the value are text.
+2. In an entry of Consul, the key is text and the value is base64.
+3. With --base64 (`options.base64` is True), or in an entry with revisions, "key" and "value" are base64.
+4. Otherwise they are base64 too, but an entry that also looks like text is refused, so that the user decides.
 """
 
 import base64
@@ -27,6 +32,7 @@ Fields: TypeAlias = dict[str, Node]
 _REVISION_FIELDS: Final = frozenset({"create_revision", "mod_revision"})
 _KEY_AND_METADATA_FIELDS: Final = _REVISION_FIELDS | {"key", "key_utf8", "version", "lease", "flags", "expires_at"}
 _VALUE_FIELDS: Final = frozenset({"value", "value_utf8"})
+_BASE64_PADDING: Final = "="
 # Text without the mixed case that is typical of base64: "app/host", "PORT" or "Node1".
 _PLAIN_WORD: Final = re.compile(r"[a-z0-9/]+|[A-Z0-9/]+|[A-Z][a-z]+[0-9]*")
 
@@ -64,47 +70,49 @@ def _unknown_fields(fields: Fields) -> set[str]:
     return fields.keys() - _KEY_AND_METADATA_FIELDS - _VALUE_FIELDS
 
 
-def read_entry(entry: Node, place: str, options: Reading) -> Records:
-    """Yield the entry's record or its problem, and warn of what the import loses. `place` names its line."""
+def read_entry(entry: Node, location: str, options: Reading) -> Records:
+    """Yield the entry's record or its problem, and warn of what the import loses."""
     fields = fields_of(entry)
     if is_set(fields, "lease"):
         if options.leased is Leased.SKIP:
-            options.warn("keys with a lease are left out", place)
+            options.warn("keys with a lease are left out", location)
             return
         # Only JSON Lines, which `kvctl export` writes, may have leases without a --leased option.
         if options.leased is None and options.format is not Format.JSONL:
-            yield Problem(place, "the key has a lease and would never expire; pass --leased skip or --leased keep")
+            yield Problem(location, "the key has a lease and would never expire; pass --leased skip or --leased keep")
             return
-        options.warn("keys are stored without their lease and will not expire", place)
-    _warn_of_losses(fields, place, options)
+        options.warn("keys are stored without their lease and will not expire", location)
+    _warn_of_losses(fields, location, options)
 
     try:
         key, value = decode_entry(entry, options)
-        yield Record(place, key, value, _deadline(fields))
+        yield Record(location, key, value, _parse_deadline(fields))
     except ValueError as error:
-        yield Problem(place, f"{error}{_format_advice(fields)}")
+        yield Problem(location, f"{error}{_format_advice(fields)}")
 
 
-def _warn_of_losses(fields: Fields, place: str, options: Reading) -> None:
+def _warn_of_losses(fields: Fields, location: str, options: Reading) -> None:
     if is_set(fields, "flags"):
-        options.warn("Consul's flags are not stored", place)
+        options.warn("Consul's flags are not stored", location)
     if any(fields[name].value is None for name in _VALUE_FIELDS & fields.keys()):
-        options.warn("null is stored as an empty value", place)
-    if "key_utf8" in fields and fields.keys() <= _KEY_AND_METADATA_FIELDS:
-        options.warn("a key without a value is stored with an empty one", place)
+        options.warn("null is stored as an empty value", location)
+    has_only_key = not _has_value(fields) and not _unknown_fields(fields)
+    if "key_utf8" in fields and has_only_key:
+        options.warn("a key without a value is stored with an empty one", location)
     if _has_value(fields) and _unknown_fields(fields):
-        options.warn(f"fields other than the key and the value are not stored{_format_advice(fields)}", place)
+        options.warn(f"fields other than the key and the value are not stored{_format_advice(fields)}", location)
 
 
 def _format_advice(fields: Fields) -> str:
     """Return the end of a message, if the entry may be an ordinary document with the fields "key" and "value"."""
     is_from_a_store = _has_revisions(fields) or "flags" in fields
-    if is_from_a_store or not fields.keys() >= {"key", "value"}:
+    has_key_and_value = "key" in fields and "value" in fields
+    if is_from_a_store or not has_key_and_value:
         return ""
     return "; if the file is one document and not a list of keys, pass --format json"
 
 
-def _deadline(fields: Fields) -> float | None:
+def _parse_deadline(fields: Fields) -> float | None:
     """Return the Unix time at which the key expires, or None if it has no TTL. Raises ValueError."""
     if not is_set(fields, "expires_at"):
         return None
@@ -127,7 +135,7 @@ def decode_entry(entry: Node, options: Reading) -> tuple[bytes, bytes]:
     fields = _checked_fields(entry)
     is_consul = options.format is Format.CONSUL or "flags" in fields
     if options.base64 is False:
-        _refuse_encoded(fields, is_consul)
+        _check_not_encoded(fields, is_consul)
         return _plain_key(fields), _plain_value(fields)
     if is_consul:
         return _plain_key(fields), _decode_value(fields, is_surely_base64=True)
@@ -186,13 +194,13 @@ def _checked_fields(entry: Node) -> Fields:
     if _field_text(fields, "type") == "DELETE":
         raise ValueError("this is a deletion from a history, not a key")
     # Exports omit empty values, so a missing value is an error only if an unknown field might hold it instead.
-    others = _unknown_fields(fields)
-    if others and not _has_value(fields):
-        raise ValueError(f'neither "value" (base64) nor "value_utf8", but {min(others)!r}')
+    unknown_fields = _unknown_fields(fields)
+    if unknown_fields and not _has_value(fields):
+        raise ValueError(f'neither "value" (base64) nor "value_utf8", but {min(unknown_fields)!r}')
     return fields
 
 
-def _refuse_encoded(fields: Fields, is_consul: bool) -> None:
+def _check_not_encoded(fields: Fields, is_consul: bool) -> None:
     """Raise ValueError if --no-base64 would store the entry of a real dump without decoding it."""
     if not is_consul and not _has_revisions(fields):
         return
@@ -211,13 +219,19 @@ def _refuse_encoded(fields: Fields, is_consul: bool) -> None:
 
 def _key_may_be_plain(fields: Fields, decoded_key: bytes) -> bool:
     """Return whether the key may be text that happens to be valid base64, such as "mode" or "app/host"."""
-    key = _field_text(fields, "key")
-    value = _field_text(fields, "value")
-    if key.endswith("="):  # the padding of base64
+    key_text = _field_text(fields, "key")
+    if key_text.endswith(_BASE64_PADDING):
         return False
-    if not decoded_key.decode(errors="surrogateescape").isprintable():
+
+    # Most keys are readable. A word that is not meant as base64 usually decodes to garbage.
+    decodes_to_garbage = not decoded_key.decode(errors="surrogateescape").isprintable()
+    if decodes_to_garbage:
         return True
-    return bool(_PLAIN_WORD.fullmatch(key) and not value.endswith("="))
+
+    # The key is readable both ways. Padding in the value shows that the whole entry is encoded.
+    if _field_text(fields, "value").endswith(_BASE64_PADDING):
+        return False
+    return _PLAIN_WORD.fullmatch(key_text) is not None
 
 
 def _ambiguity_error(name: str) -> ValueError:

@@ -25,19 +25,19 @@ def read_env(text: str, options: Reading) -> Records:
     line_number = 1
     while start < len(text):
         end = text.index("\n", start)
-        place = f"line {line_number}"
+        location = f"line {line_number}"
         if assignment := ASSIGNMENT.match(text, start):
             name = assignment["name"]
             if quoted := _QUOTED.match(text, assignment.end()):
                 end = text.index("\n", quoted.end())  # the closing quote may be on a later line
                 if _is_stray_text(text[quoted.end() : end]):
-                    yield Problem(place, _TEXT_AFTER_QUOTE)
+                    yield Problem(location, _TEXT_AFTER_QUOTE)
                 else:
-                    yield text_record(place, name, _quoted_value(quoted, place, options))
+                    yield text_record(location, name, _quoted_value(quoted, location, options))
             else:
-                yield text_record(place, name, _bare_value(text[assignment.end() : end], place, options))
+                yield text_record(location, name, _bare_value(text[assignment.end() : end], location, options))
         elif has_content(text[start:end]):
-            yield Problem(place, "not of the form NAME=VALUE")
+            yield Problem(location, "not of the form NAME=VALUE")
         line_number += text.count("\n", start, end + 1)
         start = end + 1
 
@@ -47,13 +47,13 @@ def _is_stray_text(after_quote: str) -> bool:
     return bool(rest) and not rest.startswith("#")
 
 
-def _quoted_value(quoted: re.Match[str], place: str, options: Reading) -> str:
+def _quoted_value(quoted: re.Match[str], location: str, options: Reading) -> str:
     double_quoted, single_quoted = quoted.groups()
     if double_quoted is None:
         return single_quoted
 
     if _VARIABLE.search(double_quoted):
-        options.warn(NOT_EXPANDED, place)
+        options.warn(NOT_EXPANDED, location)
     if _WINDOWS_PATH.match(double_quoted):  # backslashes in a path such as "C:\temp" are not escapes
         return double_quoted
     return _ESCAPE.sub(_unescape, double_quoted)
@@ -64,15 +64,16 @@ def _unescape(escape: re.Match[str]) -> str:
     return _UNESCAPED.get(escape["character"], escape.group())
 
 
-def _bare_value(text: str, place: str, options: Reading) -> str:
+def _bare_value(text: str, location: str, options: Reading) -> str:
     if text.lstrip().startswith(("'", '"')):
-        raise Unreadable(f"{place}: the quote is never closed; the file may be truncated")
+        raise Unreadable(f"{location}: the quote is never closed; the file may be truncated")
     if text.lstrip().startswith("`"):
         raise Unreadable(
-            f"{place}: backticks are quotes for Node and text for Python; pass --format env-node or --format env-python"
+            f"{location}: backticks are quotes for Node and text for Python; "
+            "pass --format env-node or --format env-python"
         )
 
     value = _COMMENT.sub("", text).strip(" \t")
     if _VARIABLE.search(value):
-        options.warn(NOT_EXPANDED, place)
+        options.warn(NOT_EXPANDED, location)
     return value

@@ -23,12 +23,12 @@ class Item:
     name: str  # for messages and the journal: a relative path, or a position such as "line 7"
     key: bytes
     size: int  # the size of the value in bytes
-    stamp: int  # changes with the value: a file's modification time, or a record's hash
+    fingerprint: int  # changes with the value: a file's modification time, or a record's hash
     load: Callable[[], bytes]  # returns the value; raises OSError
     deadline: float | None = None  # when the key expires, in seconds since 1970
 
 
-def refusal(key: bytes, size: int, request_bytes_max: int) -> str:
+def _put_problem(key: bytes, size: int, request_bytes_max: int) -> str:
     """Return why a value of this size cannot be put under this key, or "" if it can."""
     if not key:
         return "an empty key"
@@ -60,7 +60,7 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
                 left_out.add(relative, "a symbolic link")
             elif not stat.S_ISREG(status.st_mode):
                 left_out.add(relative, "not a regular file")
-            elif cause := refusal(key, status.st_size, request_bytes_max):
+            elif cause := _put_problem(key, status.st_size, request_bytes_max):
                 left_out.add(relative, cause)
             elif not os.access(path, os.R_OK):
                 left_out.add(relative, "Permission denied")
@@ -68,7 +68,7 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
                 yield Item(relative, key, status.st_size, status.st_mtime_ns, Path(path).read_bytes)
 
 
-class Staged:
+class StagedRecords:
     """Holds a file's records in a temporary database until they are put.
 
     It finds duplicate keys without keeping all keys in memory.
@@ -78,36 +78,47 @@ class Staged:
         self._prefix = prefix
         self._request_bytes_max = request_bytes_max
         self._db = sqlite3.connect("")  # a private file that disappears with the process
-        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, place TEXT, value BLOB, deadline REAL)")
+        self._db.execute("CREATE TABLE records (key BLOB UNIQUE, location TEXT, value BLOB, deadline REAL)")
 
     def add(self, record: Record) -> Problem | None:
         """Stage a record. If its key already has another value, drop the earlier record and report it as a problem."""
         key = self._prefix + record.key
-        if cause := refusal(key, len(record.value), self._request_bytes_max):
-            return Problem(record.place, cause)
-        earlier = self._db.execute("SELECT place, value FROM records WHERE key = ?", (key,)).fetchone()
-        self._db.execute("REPLACE INTO records VALUES (?, ?, ?, ?)", (key, record.place, record.value, record.deadline))
+        if cause := _put_problem(key, len(record.value), self._request_bytes_max):
+            return Problem(record.location, cause)
+        earlier = self._db.execute("SELECT location, value FROM records WHERE key = ?", (key,)).fetchone()
+        self._db.execute(
+            "REPLACE INTO records VALUES (?, ?, ?, ?)", (key, record.location, record.value, record.deadline)
+        )
         if earlier is None:
             return None
 
-        earlier_place, earlier_value = earlier
+        earlier_location, earlier_value = earlier
         if earlier_value == record.value:
             return None
-        return Problem(earlier_place, f"the key {quote(key)} gets another value at {record.place}", is_collision=True)
+        return Problem(
+            earlier_location, f"the key {quote(key)} gets another value at {record.location}", is_collision=True
+        )
 
     def __len__(self) -> int:
         return int(self._db.execute("SELECT count(*) FROM records").fetchone()[0])
 
     def __iter__(self) -> Iterator[Item]:
-        for key, place, value, deadline in self._db.execute("SELECT * FROM records ORDER BY rowid"):
-            stamp = _stamp(key, value, deadline)
-            yield Item(name=place, key=key, size=len(value), stamp=stamp, load=partial(bytes, value), deadline=deadline)
+        for key, location, value, deadline in self._db.execute("SELECT * FROM records ORDER BY rowid"):
+            fingerprint = _fingerprint(key, value, deadline)
+            yield Item(
+                name=location,
+                key=key,
+                size=len(value),
+                fingerprint=fingerprint,
+                load=partial(bytes, value),
+                deadline=deadline,
+            )
 
     def close(self) -> None:
         self._db.close()
 
 
-def _stamp(key: bytes, value: bytes, deadline: float | None) -> int:
+def _fingerprint(key: bytes, value: bytes, deadline: float | None) -> int:
     """Return one hash of the deadline, the key and the value. Each step is the seed of the next."""
     expiry_second = max(int(deadline or 0), 0)
     key_hash = xxhash.xxh3_64_intdigest(key, seed=expiry_second)

@@ -20,9 +20,9 @@ FORMAT: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class JournalEntry:
     size: int
-    stamp: int  # the item's modification time or hash; its JSON field is "mtime_ns"
+    fingerprint: int  # the item's modification time or hash; its JSON field is "mtime_ns"
     revision: int
 
 
@@ -44,13 +44,13 @@ class Journal:
                 f"{path}: another import of the same files is running; wait for it, or use another --journal"
             ) from None
 
-    def load(self, cluster_id: int, resume: bool) -> dict[str, Entry]:
+    def load(self, cluster_id: int, resume: bool) -> dict[str, JournalEntry]:
         """Return the entries by item name.
 
         The journal is cleared if `resume` is false, or if it has another cluster ID or format.
         """
         self._file.seek(0)
-        records = (record for record in map(_record, self._file.readlines()) if record is not None)
+        records = (record for record in map(_parse_line, self._file.readlines()) if record is not None)
         header = next(records, {})
         is_same_import = header.get("format") == FORMAT and header.get("cluster_id") == cluster_id
         if not resume or not is_same_import:
@@ -61,13 +61,13 @@ class Journal:
         entries = {}
         for record in records:
             if "revision" in record:
-                entries[record["name"]] = Entry(record["size"], record["mtime_ns"], record["revision"])
+                entries[record["name"]] = JournalEntry(record["size"], record["mtime_ns"], record["revision"])
         # The last line may be incomplete, so start a new line for the next entry.
         self._file.write(b"\n")
         return entries
 
-    def add(self, name: str, entry: Entry) -> None:
-        self._write({"name": name, "size": entry.size, "mtime_ns": entry.stamp, "revision": entry.revision})
+    def add(self, name: str, entry: JournalEntry) -> None:
+        self._write({"name": name, "size": entry.size, "mtime_ns": entry.fingerprint, "revision": entry.revision})
 
     def _write(self, record: dict[str, str | int]) -> None:
         self._file.write(json.dumps(record).encode() + b"\n")
@@ -79,7 +79,7 @@ class Journal:
         self._file.close()
 
 
-def _record(line: bytes) -> dict[str, Any] | None:
+def _parse_line(line: bytes) -> dict[str, Any] | None:
     try:
         record = json.loads(line)
     except ValueError:

@@ -15,7 +15,7 @@ from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings
 from kvstore.kvctl.failures import LeftOut
 from kvstore.kvctl.formats import base64_text, size
 from kvstore.kvctl.importing.items import Item
-from kvstore.kvctl.importing.journal import Entry, Journal
+from kvstore.kvctl.importing.journal import Journal, JournalEntry
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -39,11 +39,11 @@ class Import:
     acknowledged: int = 0
     acknowledged_bytes: int = 0
     resumed: int = 0  # number of acknowledged items that an earlier run had already put
-    earlier_entries: dict[str, Entry] = field(default_factory=dict)  # the journal of earlier runs, by item name
-    revisions: dict[bytes, int] = field(default_factory=dict)  # each key's current mod revision in the cluster
+    earlier_entries: dict[str, JournalEntry] = field(default_factory=dict)  # the journal of earlier runs, by item name
+    mod_revisions: dict[bytes, int] = field(default_factory=dict)  # each key's current mod revision in the cluster
     warn: Warnings = field(default_factory=Warnings)
 
-    def tally(self) -> str:
+    def summary(self) -> str:
         resumed = f", {self.resumed} of them by an earlier run" if self.resumed else ""
         return f"acknowledged {self.acknowledged} ({size(self.acknowledged_bytes)}){resumed}"
 
@@ -58,7 +58,7 @@ class Import:
         end = prefix_end(prefix)
         while True:
             page = await self._with_retries(partial(self.client.get, key, end, limit=PAGE_KEYS, keys_only=True))
-            self.revisions |= {kv.key: kv.mod_revision for kv in page.kvs}
+            self.mod_revisions |= {kv.key: kv.mod_revision for kv in page.kvs}
             if not page.more:
                 return
             key = page.kvs[-1].key + b"\0"  # the first possible key after this page
@@ -68,17 +68,17 @@ class Import:
 
         async def worker() -> None:
             for item in items:
-                await self._import(item)
+                await self._put_or_resume(item)
                 progress.advance()
 
         async with asyncio.TaskGroup() as group:
             for _ in range(concurrency):
                 group.create_task(worker())
 
-    async def _import(self, item: Item) -> None:
+    async def _put_or_resume(self, item: Item) -> None:
         entry = self.earlier_entries.get(item.name)
         if entry is not None and self._is_still_stored(item, entry):
-            if self.revisions[item.key] > entry.revision:
+            if self.mod_revisions[item.key] > entry.revision:
                 self.warn("keys written since an earlier run put them are kept; --no-resume replaces them", item.name)
             self.resumed += 1
             self._acknowledge(item, entry.revision)
@@ -92,13 +92,13 @@ class Import:
             self.left_out.add(item.name, error.strerror or str(error))
         else:
             revision = result.header.revision
-            self.journal.add(item.name, Entry(item.size, item.stamp, revision))
+            self.journal.add(item.name, JournalEntry(item.size, item.fingerprint, revision))
             self._acknowledge(item, revision)
 
-    def _is_still_stored(self, item: Item, entry: Entry) -> bool:
+    def _is_still_stored(self, item: Item, entry: JournalEntry) -> bool:
         """Return whether the item is as an earlier run has put it, and the cluster still has its key."""
-        is_unchanged = entry.size == item.size and entry.stamp == item.stamp
-        return is_unchanged and self.revisions.get(item.key, 0) >= entry.revision
+        is_unchanged = entry.size == item.size and entry.fingerprint == item.fingerprint
+        return is_unchanged and self.mod_revisions.get(item.key, 0) >= entry.revision
 
     async def _put(self, item: Item, value: bytes) -> PutResult:
         if item.deadline is not None:

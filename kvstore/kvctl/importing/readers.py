@@ -12,7 +12,7 @@ from kvstore.kvctl.importing.env import NOT_EXPANDED, read_env
 from kvstore.kvctl.importing.nested import read_nested
 from kvstore.kvctl.importing.records import Format, Reading, Records, Unreadable
 from kvstore.kvctl.importing.table import read_table
-from kvstore.kvctl.importing.text import lines, whole
+from kvstore.kvctl.importing.text import lines_from_start, read_whole
 from kvstore.kvctl.importing.trees import Node, json_text, parse_json, parse_toml
 from kvstore.kvctl.importing.yaml_trees import parse_yaml
 
@@ -23,31 +23,31 @@ _YAML_BLOCK: Final = re.compile(r"^---|: *[|>]?-?\n[ -]", re.MULTILINE)
 _YAML_NO_BREAK: Final = re.compile(r"^[^:#\n]*:\xa0", re.MULTILINE)  # `name:` followed by a no-break space
 
 
-def read(text: IO[str], source: Path, options: Reading) -> Records:
+def read(file: IO[str], source: Path, options: Reading) -> Records:
     """Yield the records of a file, and set `options.format` if it was not given. Raises Unreadable."""
     is_detected = options.format is None
     other_formats = []  # formats that the file may also have; the user is warned if they give other values
     if is_detected:
-        options.format = detect_format(text, source, options)
+        options.format = detect_format(file, source, options)
         if not format_by_name(source):  # the content of a Java properties file can look like .env or YAML
             other_formats.append(Format.PROPERTIES)
 
     try:
         match options.format:
             case Format.JSONL:
-                yield from read_lines(lines(text), options)
+                yield from read_lines(lines_from_start(file), options)
             case Format.CSV:
-                yield from read_table(text, options)
+                yield from read_table(file, options)
             case Format.ENV:
-                yield from _read_env(whole(text), other_formats, options)
+                yield from _read_env(read_whole(file), other_formats, options)
             case Format.ENV_PYTHON | Format.ENV_NODE | Format.PROPERTIES:
-                yield from _read_dialect(whole(text), options.format, options)
+                yield from _read_dialect(read_whole(file), options.format, options)
             case Format.YAML:
-                yield from _read_yaml(whole(text), other_formats, options)
+                yield from _read_yaml(read_whole(file), other_formats, options)
             case Format.TOML:
-                yield from _read_toml(whole(text), options)
+                yield from _read_toml(read_whole(file), options)
             case _:  # JSON, or a dump of etcd or Consul
-                yield from _read_json(whole(text), is_detected, options)
+                yield from _read_json(read_whole(file), is_detected, options)
     except RecursionError:
         raise Unreadable("the document is nested too deeply") from None
     _refuse_unused_options(options)  # only now, because reading JSON may refine the format

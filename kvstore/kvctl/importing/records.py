@@ -31,7 +31,7 @@ class Leased(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    place: str  # where the record is in the source, such as "line 7"
+    location: str  # where the record is in the source, such as "line 7"
     key: bytes  # without the --prefix of the import
     value: bytes
     deadline: float | None = None  # when the key expires, in seconds since 1970
@@ -41,7 +41,7 @@ class Record:
 class Problem:
     """An invalid record. Unlike `Unreadable`, it does not prevent reading the records after it."""
 
-    place: str
+    location: str
     cause: str
     is_collision: bool = False  # the record is valid, but a later one has the same key
 
@@ -69,8 +69,8 @@ class Reading:
     warn: Warnings = field(default_factory=Warnings)
 
 
-def text_record(place: str, key: str, value: str | bytes) -> Record | Problem:
+def text_record(location: str, key: str, value: str | bytes) -> Record | Problem:
     try:
-        return Record(place, key.encode(), value.encode() if isinstance(value, str) else value)
+        return Record(location, key.encode(), value.encode() if isinstance(value, str) else value)
     except UnicodeEncodeError:
-        return Problem(place, "an escape sequence is half of a surrogate pair, which is not text")
+        return Problem(location, "an escape sequence is half of a surrogate pair, which is not text")

@@ -1,8 +1,13 @@
-"""Reads and checks a whole source before anything is written."""
+"""Reads and checks the whole input of `kvctl import` before anything is written.
+
+The result is a series of items, each of which becomes one put. A directory has an item for each file. A single file is
+parsed into records, such as the rows of a CSV file, and each valid record becomes an item.
+"""
 
 import sqlite3
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -12,10 +17,10 @@ from typing import Final
 from kvstore.kvctl.copying import INTERNAL_SKIPPED, is_protected
 from kvstore.kvctl.failures import Failure, LeftOut
 from kvstore.kvctl.formats import quote
-from kvstore.kvctl.importing.items import Item, Staged, scan_folder
+from kvstore.kvctl.importing.items import Item, StagedRecords, scan_folder
 from kvstore.kvctl.importing.readers import read
 from kvstore.kvctl.importing.records import Format, Problem, Reading, Unreadable
-from kvstore.kvctl.importing.text import opened
+from kvstore.kvctl.importing.text import open_as_text
 
 PROBLEMS_SHOWN: Final = 20
 
@@ -35,15 +40,15 @@ class Source:
     def checked(self) -> Iterator[tuple[Iterator[Item], int]]:
         """Yield the items and their number. Raises Failure if the source is refused."""
         if str(self.path) != "-" and self.path.is_dir():
-            count = self._check_folder()
+            count = self._check_and_count_files()
             files = scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out)
-            yield self._writable(files), count
+            yield self._skip_unwritable(files), count
         else:
-            with closing(Staged(self.prefix, self.request_bytes_max)) as staged:
+            with closing(StagedRecords(self.prefix, self.request_bytes_max)) as staged:
                 self._stage_and_check_file(staged)
-                yield self._writable(iter(staged)), len(staged)
+                yield self._skip_unwritable(iter(staged)), len(staged)
 
-    def _check_folder(self) -> int:
+    def _check_and_count_files(self) -> int:
         """Return the number of valid files."""
         # This scan is quiet, because the scan that yields the items reports the same files.
         invalid = LeftOut(quiet=True)
@@ -52,7 +57,7 @@ class Source:
             self._fail_on_problems(Problem(name, reason) for name, reason in invalid.reasons.items())
         return count
 
-    def _stage_and_check_file(self, staged: Staged) -> None:
+    def _stage_and_check_file(self, staged: StagedRecords) -> None:
         try:
             self._fail_on_problems(self._stage(staged))
         except Unreadable as error:
@@ -66,31 +71,36 @@ class Source:
         if not len(staged) and not may_be_empty:
             raise self._failure("there are no records; if that is expected, pass --allow-empty")
 
-    def _writable(self, items: Iterator[Item]) -> Iterator[Item]:
+    def _skip_unwritable(self, items: Iterator[Item]) -> Iterator[Item]:
         """Skip the items that are valid but must not be written, and report their number at the end."""
-        skipped: dict[str, tuple[int, bytes]] = {}  # the number of keys and the first key, by cause
+        counts: Counter[str] = Counter()
+        example_keys: dict[str, bytes] = {}
         for item in items:
-            if is_protected(item.key, self.prefix):  # writing the key would publish a message or move an offset
-                cause = INTERNAL_SKIPPED
-            elif item.deadline is not None and item.deadline <= time.time():
-                cause = "keys are skipped because they have expired"
-            else:
+            reason = self._skip_reason(item)
+            if reason is None:
                 yield item
-                continue
-            count, first_key = skipped.get(cause, (0, item.key))
-            skipped[cause] = count + 1, first_key
-        for cause, (count, first_key) in skipped.items():
-            self.options.warn(f"{cause} ({count}, such as {quote(first_key)})")
+            else:
+                counts[reason] += 1
+                example_keys.setdefault(reason, item.key)
+        for reason, count in counts.items():
+            self.options.warn(f"{reason} ({count}, such as {quote(example_keys[reason])})")
 
-    def _stage(self, staged: Staged) -> Iterator[Problem]:
+    def _skip_reason(self, item: Item) -> str | None:
+        if is_protected(item.key, self.prefix):  # writing the key would publish a message or move an offset
+            return INTERNAL_SKIPPED
+        if item.deadline is not None and item.deadline <= time.time():
+            return "keys are skipped because they have expired"
+        return None
+
+    def _stage(self, staged: StagedRecords) -> Iterator[Problem]:
         """Add the source's records to `staged`, and yield the problems that must fail the import."""
-        with opened(self.path, self.options) as text:
-            for record in read(text, self.path, self.options):
+        with open_as_text(self.path, self.options) as file:
+            for record in read(file, self.path, self.options):
                 problem = record if isinstance(record, Problem) else staged.add(record)
                 if problem is None:
                     continue
                 if self._skips_invalid_records():
-                    self.left_out.add(problem.place, problem.cause)
+                    self.left_out.add(problem.location, problem.cause)
                 else:
                     yield problem
 
@@ -106,7 +116,7 @@ class Source:
         for problem in problems:
             count += 1
             if count <= PROBLEMS_SHOWN:
-                print(f"invalid: {problem.place}: {problem.cause}", file=sys.stderr)
+                print(f"invalid: {problem.location}: {problem.cause}", file=sys.stderr)
             if problem.is_collision:
                 advice = "give each key one value"
                 if self.options.format in (Format.JSON, Format.YAML, Format.TOML):

@@ -7,9 +7,9 @@ from itertools import islice
 from typing import IO, Final
 
 from kvstore.kvctl.importing.records import Problem, Reading, Record, Records, Unreadable, text_record
-from kvstore.kvctl.importing.text import CHARACTERS_MAX, lines
+from kvstore.kvctl.importing.text import CHARACTERS_MAX, lines_from_start
 
-HEAD_LINES: Final = 50  # the header must be within this many lines of the top
+TOP_LINES: Final = 50  # the header must be within this many lines of the top
 _SAMPLE_ROWS: Final = 10  # without a header, this many rows determine the delimiter
 _DELIMITERS: Final = ",;\t|"
 # A first line that names the delimiter for Excel, such as `sep=;`. It may be quoted and followed by empty cells.
@@ -32,13 +32,13 @@ class Layout:
         return max(named_columns, default=len(self.header))
 
 
-def find_layout(text: IO[str], options: Reading) -> Layout | None:
+def find_layout(file: IO[str], options: Reading) -> Layout | None:
     """Return None if the file has no header with a key and a value column. Raises Unreadable."""
     csv.field_size_limit(CHARACTERS_MAX)  # for the whole process; the default would reject large values
-    head = list(islice(lines(text), HEAD_LINES))
+    top_lines = list(islice(lines_from_start(file), TOP_LINES))
     delimiters = _DELIMITERS
     skipped_lines = 0
-    sep_line = _SEP_LINE.fullmatch(head[0]) if head else None
+    sep_line = _SEP_LINE.fullmatch(top_lines[0]) if top_lines else None
     if sep_line:
         delimiters = sep_line["delimiter"]
         skipped_lines = 1
@@ -47,9 +47,9 @@ def find_layout(text: IO[str], options: Reading) -> Layout | None:
     if options.key_column.isdecimal() and options.value_column.isdecimal():
         key_index = int(options.key_column) - 1
         value_index = int(options.value_column) - 1
-        return _layout_without_header(head[skipped_lines:], delimiters, skipped_lines, key_index, value_index)
+        return _layout_without_header(top_lines[skipped_lines:], delimiters, skipped_lines, key_index, value_index)
 
-    for line_number, line in enumerate(head[skipped_lines:], skipped_lines + 1):
+    for line_number, line in enumerate(top_lines[skipped_lines:], skipped_lines + 1):
         for delimiter in delimiters:
             if layout := _layout_from_header(line, line_number, delimiter, options):
                 return layout
@@ -68,10 +68,10 @@ def _layout_from_header(line: str, line_number: int, delimiter: str, options: Re
         raise Unreadable(f"line {line_number}: two columns have the same name")
     return Layout(
         delimiter,
-        line_number,
-        names,
-        names.index(key_title),
-        names.index(value_title),
+        lines_before=line_number,
+        header=names,
+        key_index=names.index(key_title),
+        value_index=names.index(value_title),
         is_padded=f"{delimiter} " in line,
     )
 
@@ -85,7 +85,7 @@ def _cells(line: str, delimiter: str) -> list[str]:
 
 
 def _layout_without_header(
-    head: list[str], delimiters: str, skipped_lines: int, key_index: int, value_index: int
+    top_lines: list[str], delimiters: str, skipped_lines: int, key_index: int, value_index: int
 ) -> Layout | None:
     """Return the layout of a file without a header.
 
@@ -93,7 +93,7 @@ def _layout_without_header(
     """
     layouts = []
     for delimiter in delimiters:
-        first_rows = islice(csv.reader(head, delimiter=delimiter), _SAMPLE_ROWS)
+        first_rows = islice(csv.reader(top_lines, delimiter=delimiter), _SAMPLE_ROWS)
         widths = {len(row) for row in first_rows if row}
         if len(widths) != 1:
             continue
@@ -106,39 +106,39 @@ def _layout_without_header(
     return layouts[0]
 
 
-def read_table(text: IO[str], options: Reading) -> Records:
-    layout = find_layout(text, options)
+def read_table(file: IO[str], options: Reading) -> Records:
+    layout = find_layout(file, options)
     if layout is None:
         raise Unreadable(
             "line 1: no header with the columns key and value; name them with --key-column and --value-column, "
             "or pass --key-column 1 --value-column 2 if there is no header"
         )
-    rest = lines(text)
-    head = list(islice(rest, layout.lines_before))  # this advances `rest` to the first record
-    _warn_of_losses(layout, head, options)
+    unread_lines = lines_from_start(file)
+    top_lines = list(islice(unread_lines, layout.lines_before))  # this advances `unread_lines` to the first record
+    _warn_of_losses(layout, top_lines, options)
 
-    rows = csv.reader(rest, delimiter=layout.delimiter, skipinitialspace=layout.is_padded, strict=True)
+    rows = csv.reader(unread_lines, delimiter=layout.delimiter, skipinitialspace=layout.is_padded, strict=True)
     while True:
         # A row may span lines, so its first line is noted before the row is read.
-        place = f"line {layout.lines_before + rows.line_num + 1}"
+        location = f"line {layout.lines_before + rows.line_num + 1}"
         try:
             row = next(rows, None)
         except csv.Error as error:
-            raise Unreadable(f"{place}: a quote is misplaced, or the file is truncated: {error}") from None
+            raise Unreadable(f"{location}: a quote is misplaced, or the file is truncated: {error}") from None
         if row is None:
             return
         if _is_data(row, layout):
-            yield _record(row, place, layout)
+            yield _row_to_record(row, location, layout)
 
 
-def _warn_of_losses(layout: Layout, head: list[str], options: Reading) -> None:
-    """Warn of other columns, and of text above the header, which is the last line of `head`."""
+def _warn_of_losses(layout: Layout, top_lines: list[str], options: Reading) -> None:
+    """Warn of other columns, and of text above the header, which is the last line of `top_lines`."""
     stored = (layout.key_index, layout.value_index)
     others = [name for index, name in enumerate(layout.header) if name and index not in stored]
     if others:
         options.warn(f"these columns are not stored: {', '.join(map(repr, others))}")
 
-    for number, line in enumerate(head[:-1], 1):
+    for number, line in enumerate(top_lines[:-1], 1):
         if any(_cells(line, layout.delimiter)) and not _SEP_LINE.fullmatch(line):
             options.warn("lines above the header are not stored", f"line {number}")
 
@@ -152,18 +152,18 @@ def _is_data(row: list[str], layout: Layout) -> bool:
     return not is_comment
 
 
-def _record(row: list[str], place: str, layout: Layout) -> Record | Problem:
+def _row_to_record(row: list[str], location: str, layout: Layout) -> Record | Problem:
     width = layout.width
     has_extra_cells = any(cell.strip() for cell in row[width:])
     if len(row) < width or has_extra_cells:
         cause = f"expected {width} cells but found {len(row)}; quote a value that contains {layout.delimiter!r}"
-        return Problem(place, cause)
+        return Problem(location, cause)
 
     key = row[layout.key_index]
     if layout.is_padded:
         key = key.strip()
     if not key.strip():
-        return Problem(place, "an empty key")
+        return Problem(location, "an empty key")
     if key != key.strip():
-        return Problem(place, f"the key {key!r} starts or ends with a space")
-    return text_record(place, key, row[layout.value_index])
+        return Problem(location, f"the key {key!r} starts or ends with a space")
+    return text_record(location, key, row[layout.value_index])

@@ -27,14 +27,14 @@ _BYTE_ORDER_MARKS: Final = {
 _ARCHIVE_SIGNATURES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xd0\xcf\x11\xe0")
 # Almost any bytes decode as Windows-1252, so this pattern looks for signs of another encoding: UTF-8 sequences, long
 # runs of non-ASCII bytes (other scripts), and symbols inside words (other Latin code pages).
-_NOT_WESTERN: Final = re.compile(
+_NOT_CP1252: Final = re.compile(
     rb"[\xc2-\xdb][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\x80-\xff]{4}"
     rb"|[A-Za-z][\x80-\x84\x86-\x89\xa1-\xac\xaf-\xb3\xb9\xbc-\xbf][a-z]"
 )
 
 
 @contextmanager
-def opened(source: Path, options: Reading) -> Iterator[IO[str]]:
+def open_as_text(source: Path, options: Reading) -> Iterator[IO[str]]:
     """Yield a file, or stdin for "-", as a text stream.
 
     The stream is seekable, decodes without errors, and keeps its line endings.
@@ -54,17 +54,17 @@ def opened(source: Path, options: Reading) -> Iterator[IO[str]]:
         yield io.TextIOWrapper(file, encoding, newline="")
 
 
-def lines(text: IO[str]) -> Iterator[str]:
+def lines_from_start(file: IO[str]) -> Iterator[str]:
     """Rewind the file, and yield its lines."""
-    text.seek(0)
-    while line := text.readline(CHARACTERS_MAX + 1):
-        yield _bounded(line).removeprefix("\ufeff")  # concatenated files have a byte order mark in each part
+    file.seek(0)
+    while line := file.readline(CHARACTERS_MAX + 1):
+        yield _check_length(line).removeprefix("\ufeff")  # concatenated files have a byte order mark in each part
 
 
-def whole(text: IO[str]) -> str:
+def read_whole(file: IO[str]) -> str:
     """Return all of the text, with Unix line endings."""
-    text.seek(0)
-    content = _bounded(text.read(CHARACTERS_MAX + 1)).removeprefix("\ufeff")
+    file.seek(0)
+    content = _check_length(file.read(CHARACTERS_MAX + 1)).removeprefix("\ufeff")
     return content.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -74,7 +74,7 @@ def has_content(line: str) -> bool:
     return bool(stripped) and not stripped.startswith("#")
 
 
-def _bounded(text: str) -> str:
+def _check_length(text: str) -> str:
     if len(text) > CHARACTERS_MAX:
         raise Unreadable(f"a line or document is over {CHARACTERS_MAX >> 20} MiB; split it, or use JSON Lines")
     return text
@@ -87,12 +87,12 @@ def _choose_encoding(file: IO[bytes], options: Reading) -> str:
     if start.startswith(_ARCHIVE_SIGNATURES):
         raise Unreadable("this is a compressed file or a workbook; unpack it, or save it as CSV")
 
-    stated_encoding = _canonical_name(options.encoding) if options.encoding else _marked_encoding(start)
+    stated_encoding = _canonical_name(options.encoding) if options.encoding else _encoding_from_first_bytes(start)
     encoding = stated_encoding or "utf-8"
     bad_line = _undecodable_line(file, encoding)
     if bad_line is None:
         return encoding
-    if not stated_encoding and _is_western(file):
+    if not stated_encoding and _looks_like_cp1252(file):
         options.warn(
             "the text is not UTF-8 and was read as Windows-1252; --encoding overrides this", f"line {bad_line}"
         )
@@ -102,7 +102,7 @@ def _choose_encoding(file: IO[bytes], options: Reading) -> str:
     )
 
 
-def _marked_encoding(start: bytes) -> str | None:
+def _encoding_from_first_bytes(start: bytes) -> str | None:
     """Return the encoding that a byte order mark or a zero byte in the first character shows."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if start.startswith(mark):
@@ -143,9 +143,9 @@ def _undecodable_line(file: IO[bytes], encoding: str) -> int | None:
     return None
 
 
-def _is_western(file: IO[bytes]) -> bool:
+def _looks_like_cp1252(file: IO[bytes]) -> bool:
     """Return whether the file looks like text in Windows-1252."""
     for chunk in _chunks(file):
-        if b"\0" in chunk or _NOT_WESTERN.search(chunk):
+        if b"\0" in chunk or _NOT_CP1252.search(chunk):
             return False
     return _undecodable_line(file, "cp1252") is None

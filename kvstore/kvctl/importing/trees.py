@@ -8,7 +8,7 @@ import re
 import tomllib
 from dataclasses import dataclass
 from datetime import date, time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.kvctl.importing.records import Unreadable
 
@@ -34,24 +34,32 @@ class Node:
     is_literal: bool = False  # a JSON number, boolean or null
 
 
+class _OpenBracket(NamedTuple):
+    """An array or an object whose closing bracket has not been read yet."""
+
+    line: int
+    earlier_siblings: list[Node]
+
+
 def parse_json(text: str, line: int = 1) -> list[Node]:
     """Return the JSON documents in `text`, whose first line has the number `line`. Raises json.JSONDecodeError."""
     _validate_json(text)  # so the loop below can rely on correct syntax
 
     nodes: list[Node] = []  # the children of the innermost open bracket, or else the documents
-    open_brackets: list[tuple[int, list[Node]]] = []  # each with its line and its earlier siblings
+    open_brackets: list[_OpenBracket] = []
     position = 0
     for match in _JSON_TOKEN.finditer(text):
         line += text.count("\n", position, match.start())
         position = match.end()
         token = match[0]
         if token in ("{", "["):
-            open_brackets.append((line, nodes))
+            open_brackets.append(_OpenBracket(line, earlier_siblings=nodes))
             nodes = []
         elif token in ("}", "]"):
-            value = nodes if token == "]" else _paired(nodes)
-            first_line, nodes = open_brackets.pop()
-            nodes.append(Node(first_line, value))
+            value = nodes if token == "]" else _mapping_of(nodes)
+            bracket = open_brackets.pop()
+            nodes = bracket.earlier_siblings
+            nodes.append(Node(bracket.line, value))
         elif token.startswith('"'):
             nodes.append(Node(line, json.loads(token)))
         elif token == "null":
@@ -67,7 +75,7 @@ def _validate_json(text: str) -> None:
         _, position = _JSON.raw_decode(text, document.start())
 
 
-def _paired(nodes: list[Node]) -> Mapping:
+def _mapping_of(nodes: list[Node]) -> Mapping:
     """Build an object from its children, which alternate between names and values."""
     return Mapping([(str(name.value), node) for name, node in zip(nodes[::2], nodes[1::2], strict=True)])
 
@@ -79,15 +87,14 @@ def json_text(node: Node) -> str:
         return "{" + ",".join(pairs) + "}"
     if isinstance(node.value, list):
         return "[" + ",".join(map(json_text, node.value)) + "]"
-    if node.is_literal and node.value:
+    if node.is_literal and node.value is not None:
         return str(node.value)
     return json.dumps(node.value, ensure_ascii=False)
 
 
 def parse_toml(text: str) -> list[Node]:
     try:
-        # A float keeps its text, so that 1.10 does not become 1.1. `_from_toml` unwraps the tuple.
-        return [_from_toml(tomllib.loads(text, parse_float=lambda number: (number.replace("_", ""),)))]
+        return [_from_toml(tomllib.loads(text, parse_float=_float_node))]
     except ValueError as error:
         last_line = f"at line {len(text.splitlines())}, the end of the file"
         cause = str(error).replace("at end of document", last_line)
@@ -104,14 +111,19 @@ def no_break_space_hint(text: str) -> str:
     return f"; line {line} has a no-break space (U+00A0)" if space else ""
 
 
+def _float_node(text: str) -> Node:
+    """Keep the text of a TOML float, so that 1.10 does not become 1.1."""
+    return Node(_NO_LINE, text.replace("_", ""))
+
+
 def _from_toml(value: Any) -> Node:
     match value:
         case dict():
             return Node(_NO_LINE, Mapping([(name, _from_toml(child)) for name, child in value.items()]))
         case list():
             return Node(_NO_LINE, [_from_toml(child) for child in value])
-        case tuple():  # `parse_toml` wraps the text of a float in a tuple
-            return Node(_NO_LINE, value[0])
+        case Node():  # from `_float_node`
+            return value
         case bool():
             return Node(_NO_LINE, str(value).lower())
         case date() | time():

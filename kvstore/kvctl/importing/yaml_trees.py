@@ -41,54 +41,56 @@ def parse_yaml(text: str) -> list[Node]:
         cause = "the number in an escape sequence or a directive is too large"
         raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
 
-    # The second term allows for the file's own nodes, at one node for each character.
-    expander = _Expander(EXPANSION_MAX + _NODE_BYTES * len(text))
+    own_size_allowance = _NODE_BYTES * len(text)  # for the file's own nodes, at one node for each character
+    expander = _Expander(bytes_max=own_size_allowance + EXPANSION_MAX)
     return [expander.expand(document) for document in documents]
 
 
 class _Expander:
-    """Resolves YAML aliases and merge keys. `budget` limits the size of the expanded tree, in bytes."""
+    """Resolves YAML aliases and merge keys. `bytes_max` limits the size of the expanded tree, in bytes."""
 
-    def __init__(self, budget: int) -> None:
-        self._bytes_left = budget
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_left = bytes_max
         self._ancestors: set[int] = set()  # the id() of each node that is being expanded, to detect cycles
 
-    def expand(self, source: "yaml.Node") -> Node:
+    def expand(self, yaml_node: "yaml.Node") -> Node:
         """Convert one of PyYAML's nodes with its descendants, and count their size against the limit."""
         import yaml
 
-        line = source.start_mark.line + 1
-        kind = source.tag.removeprefix(_YAML_TAG)
-        self._bytes_left -= _NODE_BYTES + len(source.value)
+        line = yaml_node.start_mark.line + 1
+        type_name = yaml_node.tag.removeprefix(_YAML_TAG)
+        self._bytes_left -= _NODE_BYTES + len(yaml_node.value)
         if self._bytes_left < 0:
             raise Unreadable(f"line {line}: aliases expand the file by more than {EXPANSION_MAX >> 20} MiB")
-        if kind not in _YAML_TYPES:
-            raise Unreadable(f"line {line}: the tag {source.tag} is not supported; quote the value to store it as text")
-        if isinstance(source, yaml.ScalarNode):
-            return Node(line, _scalar(source.value, kind, line))
+        if type_name not in _YAML_TYPES:
+            raise Unreadable(
+                f"line {line}: the tag {yaml_node.tag} is not supported; quote the value to store it as text"
+            )
+        if isinstance(yaml_node, yaml.ScalarNode):
+            return Node(line, _scalar(yaml_node.value, type_name, line))
 
-        if id(source) in self._ancestors:
+        if id(yaml_node) in self._ancestors:
             raise Unreadable(f"line {line}: an alias refers to the value that contains it")
-        self._ancestors.add(id(source))
-        value = (
-            self._expand_mapping(source)
-            if isinstance(source, yaml.MappingNode)
-            else list(map(self.expand, source.value))
-        )
-        self._ancestors.remove(id(source))
+        self._ancestors.add(id(yaml_node))
+        value: Mapping | list[Node]
+        if isinstance(yaml_node, yaml.MappingNode):
+            value = self._expand_mapping(yaml_node)
+        else:
+            value = list(map(self.expand, yaml_node.value))
+        self._ancestors.remove(id(yaml_node))
         return Node(line, value)
 
-    def _expand_mapping(self, source: "yaml.MappingNode") -> Mapping:
+    def _expand_mapping(self, yaml_node: "yaml.MappingNode") -> Mapping:
         import yaml
 
         pairs: list[tuple[str, Node]] = []
         merged: dict[str, Node] = {}
-        for key, value in source.value:
+        for key, value in yaml_node.value:
             if not isinstance(key, yaml.ScalarNode):
                 line = key.start_mark.line + 1
                 raise Unreadable(f"line {line}: a key is a list or a mapping; quote text that starts with {{ or [")
             if key.tag == _YAML_TAG + "merge":
-                for name, node in _inherited(self.expand(value)):
+                for name, node in _merged_pairs(self.expand(value)):
                     merged.setdefault(name, node)  # the first mapping that has the name wins
             else:
                 self._bytes_left -= len(key.value)
@@ -99,7 +101,7 @@ class _Expander:
         return Mapping([*merged.items(), *pairs])
 
 
-def _inherited(node: Node) -> Iterator[tuple[str, Node]]:
+def _merged_pairs(node: Node) -> Iterator[tuple[str, Node]]:
     """Yield the pairs that a merge key copies. Its value, `node`, is a mapping or a list of mappings."""
     parents = node.value if isinstance(node.value, list) else [node]
     for parent in parents:
@@ -108,10 +110,10 @@ def _inherited(node: Node) -> Iterator[tuple[str, Node]]:
         yield from parent.value.pairs
 
 
-def _scalar(text: str, kind: str, line: int) -> str | bytes | None:
-    if kind == "null":
+def _scalar(text: str, type_name: str, line: int) -> str | bytes | None:
+    if type_name == "null":
         return None
-    if kind != "binary":
+    if type_name != "binary":
         return text
     try:
         return base64.b64decode("".join(text.split()), validate=True)

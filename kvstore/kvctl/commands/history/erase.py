@@ -81,7 +81,7 @@ async def history_erase(
     number = result.erasure.number
     status = await wait_for_erasure(session.client, number, wait_seconds)
     session.show(_result_json(result) | members_json(status, number))
-    report(session, status, number)
+    report_outcome(session, status, number)
     if result.kept:
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
@@ -99,13 +99,10 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     """
     wait_seconds = seconds(wait, "--wait")
     status = await session.client.erasures()
-    erasures = list(status.erasures)
-    # The erasures come in pages, newest first.
-    while erasures and erasures[-1].number > 1:
-        erasures += (await session.client.erasures(before=erasures[-1].number)).erasures
+    erasures = await _read_all_pages(session.client, first_page=status)
     newest_number = len(erasures)
     if wait_seconds and status.pending(newest_number):
-        status = await _wait(session.client, newest_number, timeout=wait_seconds, problem_seconds=wait_seconds)
+        status = await _poll_members(session.client, newest_number, timeout=wait_seconds, problem_seconds=wait_seconds)
     if session.is_json:
         document = {"erasures": [_erasure_json(erasure) for erasure in reversed(erasures)]}
         write_json(document | members_json(status, newest_number))
@@ -113,9 +110,18 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
         for erasure in reversed(erasures):
             write(_erasure_line(erasure))
     if erasures:
-        report(session, status, newest_number)
+        report_outcome(session, status, newest_number)
     else:
         say("Nothing has been erased")
+
+
+async def _read_all_pages(client: "Client", first_page: "Erasures") -> "list[Erasure]":
+    """Return all erasures, from the newest down to number 1."""
+    erasures = list(first_page.erasures)
+    while erasures and erasures[-1].number > 1:
+        page = await client.erasures(before=erasures[-1].number)
+        erasures += page.erasures
+    return erasures
 
 
 def _erasure_line(erasure: "Erasure") -> str:
@@ -157,10 +163,10 @@ def _keys_text(erasure: "Erasure") -> str:
 
 async def wait_for_erasure(client: "Client", number: int, timeout: float) -> "Erasures":
     say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
-    return await _wait(client, number, timeout, PROBLEM_SECONDS)
+    return await _poll_members(client, number, timeout, PROBLEM_SECONDS)
 
 
-async def _wait(client: "Client", number: int, timeout: float, problem_seconds: float) -> "Erasures":
+async def _poll_members(client: "Client", number: int, timeout: float, problem_seconds: float) -> "Erasures":
     """Poll until erasure `number` is finished, `timeout` seconds have passed, or the unfinished members are stuck.
 
     problem_seconds: the unfinished members count as stuck once all of them have reported a problem for this long.
@@ -173,9 +179,9 @@ async def _wait(client: "Client", number: int, timeout: float, problem_seconds: 
         pending = status.pending(number)
         if any(not member.problem for member in pending):
             last_progress_at = now
-        is_late = now - began >= timeout
+        has_timed_out = now - began >= timeout
         is_stuck = now - last_progress_at >= problem_seconds
-        if not pending or is_late or is_stuck:
+        if not pending or has_timed_out or is_stuck:
             return status
 
         lines = [f"  {_progress_text(member)}" for member in pending]
@@ -190,7 +196,7 @@ def _progress_text(member: "ErasureProgress") -> str:
     return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
 
 
-def report(
+def report_outcome(
     session: Session,
     status: "Erasures",
     number: int,

@@ -94,26 +94,26 @@ def json_lines(out: IO[bytes]) -> Writer:
 
 @contextmanager
 def csv_rows(out: IO[bytes]) -> Writer:
-    rows = csv.writer(codecs.getwriter("utf-8")(out))
-    rows.writerow(TITLES)
+    writer = csv.writer(codecs.getwriter("utf-8")(out))
+    writer.writerow(TITLES)
     altered = 0
 
     def add(change: Change) -> None:
         nonlocal altered
-        values = row(change)
+        values = _column_values(change)
         cells = [cell(value) for value in values]
         for value, written in zip(values, cells, strict=True):
             is_unchanged = value in (written, str(written).encode())  # a value may be bytes
             if not is_unchanged:
                 altered += 1
-        rows.writerow(cells)
+        writer.writerow(cells)
 
     yield add
     if altered:
         say(f"Cells that were escaped, or prefixed with ' as possible formulas (a .jsonl file is exact): {altered}")
 
 
-def row(change: Change) -> tuple[Any, ...]:
+def _column_values(change: Change) -> tuple[Any, ...]:
     """Return the values under TITLES."""
     kv = change.event.kv
     return (
@@ -168,7 +168,7 @@ def parquet_rows(out: IO[bytes]) -> Writer:
         rows.clear()
 
     def add(change: Change) -> None:
-        fields = dict(zip(TITLES, row(change), strict=True))
+        fields = dict(zip(TITLES, _column_values(change), strict=True))
         fields["time"] = change.time_ns // 1000 or None  # microseconds; 0 means that the time is unknown
         rows.append(fields)
         if len(rows) >= GROUP_ROWS:

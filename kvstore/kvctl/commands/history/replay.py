@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kvstore.client import PastKeys
 
 
-_STEP_REVISIONS: Final = 20_000  # revisions per digest request
+_WINDOW_REVISIONS: Final = 20_000  # revisions per digest request
 _EMPTY_DIGEST: Final = hashlib.sha256().digest()  # the digest of revisions without any change
 
 
@@ -39,16 +39,16 @@ async def history_replay(
     sqlite3 friday.sqlite "SELECT count(*) FROM keys WHERE CAST(key AS TEXT) LIKE 'config/%'"
     """
     # This read only serves to resolve --at to a revision.
-    past = await session.client.state_at(**at_arguments(at), keys_only=True, limit=1)
+    state = await session.client.state_at(**at_arguments(at), keys_only=True, limit=1)
     with new_replica(file) as replica:
-        await replica.rebuild(session.client, past.revision)
-        await replica.add_ttls(session.client, past.revision)
+        await replica.rebuild(session.client, state.revision)
+        await replica.add_ttls(session.client, state.revision)
         if replica.has_erased:
             say("Some past values were erased, and are empty in the file if their keys had them at that point")
         digest = replica.digest()
     session.show(
-        {"revision": past.revision, "changes": replica.changes, "keys": digest.count, "sha256": str(digest)},
-        f"wrote {digest.count} keys of {revision_text(past.revision, past.time_ns)}, to {file}",
+        {"revision": state.revision, "changes": replica.change_count, "keys": digest.count, "sha256": str(digest)},
+        f"wrote {digest.count} keys of {revision_text(state.revision, state.time_ns)}, to {file}",
         f"sha256 {digest}",
     )
 
@@ -69,34 +69,36 @@ async def history_verify(
 
     kvctl history verify --cluster
     """
-    past = await session.client.state_at(**at_arguments(at))
+    state = await session.client.state_at(**at_arguments(at))
     store_digest = Digest()
-    async for kv in past:
+    async for kv in state:
         store_digest.add(row_of(kv))
     with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
-        await replica.rebuild(session.client, past.revision)
+        await replica.rebuild(session.client, state.revision)
         if str(replica.digest()) != str(store_digest):
-            key = await _first_difference(await session.client.state_at(revision=past.revision), replica)
-            raise Failure(f"replaying the changes does not reproduce revision {past.revision}: {quote(key)} differs")
+            key = await _first_differing_key(await session.client.state_at(revision=state.revision), replica)
+            raise Failure(f"replaying the changes does not reproduce revision {state.revision}: {quote(key)} differs")
     document = {
-        "revision": past.revision,
-        "changes": replica.changes,
+        "revision": state.revision,
+        "changes": replica.change_count,
         "keys": store_digest.count,
         "sha256": str(store_digest),
     }
-    point_text = revision_text(past.revision, past.time_ns)
-    lines = [f"{replica.changes} changes make the same {store_digest.count} keys as the store has, at {point_text}"]
+    point_text = revision_text(state.revision, state.time_ns)
+    lines = [
+        f"{replica.change_count} changes make the same {store_digest.count} keys as the store has, at {point_text}"
+    ]
     if cluster:
-        member_count = await _compare_members(session, past.revision)
+        member_count = await _compare_members(session, state.revision)
         document["members"] = member_count
         lines.append(f"all {member_count} members have the same changes")
     session.show(document, *lines, f"sha256 {store_digest}")
 
 
-async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
+async def _first_differing_key(state: "PastKeys", replica: Replica) -> bytes:
     """Return the first key in which the store and the replica differ. Both list their keys in order."""
     rows = replica.rows()
-    async for kv in past:
+    async for kv in state:
         row = next(rows, None)
         if row != row_of(kv):
             # If the two keys differ, the smaller one is missing from the other side.
@@ -104,31 +106,41 @@ async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
     return next(rows).key  # the replica has more keys than the store
 
 
-async def _compare_members(session: Session, last: int) -> int:
-    """Compare the digests of the members' changes up to revision `last`, and return the number of members.
+async def _compare_members(session: Session, last_revision: int) -> int:
+    """Check that all members have the same changes up to `last_revision`, and return the number of members.
 
-    Each step covers a range of revisions. A restore may have left a gap of any number of revisions without changes, so
-    the step doubles within a gap. Raises Failure if a member does not respond or its changes differ.
+    The members hash one window of revisions at a time. A restore with --bump-revision may have skipped a billion
+    revisions, which would take 50,000 windows. So the window doubles each time that it was empty, and returns to its
+    normal size once it has changes. Raises Failure if a member does not respond or its changes differ.
     """
     urls = await targets(session, cluster=True)
     retention = await session.client.history_retention()
-    first = retention.first_revision
-    step = _STEP_REVISIONS
-    while first <= last:
-        step_end = min(first + step - 1, last)
-        if step > _STEP_REVISIONS:  # a long step must not reach far into the changes that follow a gap
-            with warnings.catch_warnings(action="ignore", category=UserWarning):  # `first` may be a skipped revision
-                retained_from = max(first, retention.whole_revision)  # earlier changes of some keys are pruned
-                async for next_change in session.client.history(from_revision=retained_from, limit=1):
-                    step_end = min(step_end, next_change.revision + _STEP_REVISIONS)
-        digests = await _digests(session, urls, first, step_end)
-        if _differ(digests):
-            step_end = await _bisect(session, urls, first, step_end, digests)
+    all_keys_retained_from = retention.whole_revision
+    window_start = retention.first_revision
+    window_size = _WINDOW_REVISIONS
+    while window_start <= last_revision:
+        window_end = min(window_start + window_size - 1, last_revision)
+        if window_size > _WINDOW_REVISIONS:
+            # An enlarged window must not cover too many of the changes that follow the skipped revisions.
+            next_revision = await _next_changed_revision(session, max(window_start, all_keys_retained_from))
+            if next_revision is not None:
+                window_end = min(window_end, next_revision + _WINDOW_REVISIONS)
 
-        is_gap = set(digests) == {_EMPTY_DIGEST}
-        step = 2 * step if is_gap else _STEP_REVISIONS
-        first = step_end + 1
+        digests = await _digests(session, urls, window_start, window_end)
+        if _differ(digests):
+            window_end = await _bisect(session, urls, window_start, window_end, digests)  # normally raises
+
+        was_empty = set(digests) == {_EMPTY_DIGEST}
+        window_size = 2 * window_size if was_empty else _WINDOW_REVISIONS
+        window_start = window_end + 1
     return len(urls)
+
+
+async def _next_changed_revision(session: Session, start: int) -> int | None:
+    """Return the first revision from `start` on that has a change, or None if there is none."""
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # the client warns if `start` was skipped
+        changes = [change async for change in session.client.history(from_revision=start, limit=1)]
+    return changes[0].revision if changes else None
 
 
 def _differ(digests: list[bytes]) -> bool:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 _CREATE_KEYS_TABLE: Final = """CREATE TABLE keys (
     key BLOB PRIMARY KEY, value BLOB, create_revision INTEGER, mod_revision INTEGER, version INTEGER, lease INTEGER
 ) WITHOUT ROWID"""
+_ALL_KEYS: Final = b""  # the prefix that every key has
 _BATCH_CHANGES: Final = 1000  # changes per SQLite transaction
 
 
@@ -75,46 +76,75 @@ def new_replica(path: Path) -> Iterator["Replica"]:
         raise
 
 
+class _StartRevisions(NamedTuple):
+    """The revisions at which the rebuild copies the keys, before it replays the later changes.
+
+    There are two, because a topic's limits can prune its messages further than the history of other keys. Suppose that
+    the history begins at revision 100, but a topic has lost its changes before 500. Then ordinary keys are copied at
+    100 and replayed from 101, and the keys of topics are copied at 500 and replayed from 501.
+    """
+
+    ordinary_keys: int
+    topic_keys: int  # never earlier than `ordinary_keys`
+
+    def of_key(self, key: bytes) -> int:
+        return self.topic_keys if key.startswith(TOPIC_KEYS) else self.ordinary_keys
+
+
+async def _find_start_revisions(client: "Client", target_revision: int) -> _StartRevisions | None:
+    """Return None if the rebuild can start from the empty store."""
+    try:
+        retention = await client.history_retention()
+    except Unimplemented:  # an older member, which never prunes history
+        return None
+    all_keys_retained_from = retention.whole_revision
+    topics_start = min(all_keys_retained_from, target_revision)
+    if topics_start == EMPTY_STORE_REVISION:
+        return None
+
+    ordinary_start = topics_start
+    async for oldest_change in client.history(limit=1):
+        history_start = max(oldest_change.revision, retention.first_revision)
+        ordinary_start = min(history_start, topics_start)
+    return _StartRevisions(ordinary_start, topics_start)
+
+
 @final
 class Replica:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self.changes = 0  # the number of changes replayed
+        self.change_count = 0  # of the replayed changes
         self.has_erased = False  # whether a value was empty because it had been erased
 
     async def rebuild(self, client: "Client", revision: int) -> None:
         """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
-        try:
-            retention = await client.history_retention()
-            keys_start = topics_start = min(retention.whole_revision, revision)
-        except Unimplemented:  # an older member, which never prunes history
-            keys_start = topics_start = EMPTY_STORE_REVISION
-        if keys_start == EMPTY_STORE_REVISION:  # nothing has been pruned
+        starts = await _find_start_revisions(client, revision)
+        if starts is None:
             await self.replay(client.history(to_revision=revision))
             return
-        # Topic limits can prune a topic's history further than that of other keys. So topics start at the first
-        # revision that is retained for all keys, and the other keys start at the oldest retained change.
-        async for oldest in client.history(limit=1):
-            keys_start = min(max(oldest.revision, retention.first_revision), topics_start)
-
-        def start_of(key: bytes) -> int:
-            return topics_start if key.startswith(TOPIC_KEYS) else keys_start
 
         self._database.execute("BEGIN")
-        # Copy each key as it was at its start revision. The changes after that revision are replayed below.
-        for start in sorted({keys_start, topics_start}):
-            key_prefix = b"" if start == keys_start else TOPIC_KEYS  # the empty prefix selects all keys
-            with warnings.catch_warnings(action="ignore", category=UserWarning):  # pruned topics are read later
-                kvs = await client.state_at(key_prefix, prefix=True, revision=start)
-            async for kv in kvs:
-                if start_of(kv.key) == start:
-                    self.has_erased |= kv.erased
-                    self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
+        await self._copy_keys(client, _ALL_KEYS, starts.ordinary_keys, starts)
+        if starts.topic_keys > starts.ordinary_keys:
+            await self._copy_keys(client, TOPIC_KEYS, starts.topic_keys, starts)
         self._database.execute("COMMIT")
-        if keys_start < revision:
-            changes = client.history(from_revision=keys_start + 1, to_revision=revision)
-            with warnings.catch_warnings(action="ignore", category=UserWarning):  # pruned messages are not needed
-                await self.replay(change async for change in changes if change.revision > start_of(change.event.kv.key))
+
+        if starts.ordinary_keys < revision:
+            changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
+            # The client warns of pruned messages, but the copy of the topics has made them unnecessary.
+            with warnings.catch_warnings(action="ignore", category=UserWarning):
+                uncopied = (change async for change in changes if change.revision > starts.of_key(change.event.kv.key))
+                await self.replay(uncopied)
+
+    async def _copy_keys(self, client: "Client", prefix: bytes, revision: int, starts: _StartRevisions) -> None:
+        """Insert the keys under the prefix as they were at `revision`, if that is their start revision."""
+        # The client warns if topics are incomplete at this revision. They are then copied at their own, later one.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            kvs = await client.state_at(prefix, prefix=True, revision=revision)
+        async for kv in kvs:
+            if starts.of_key(kv.key) == revision:
+                self.has_erased |= kv.erased
+                self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
 
     async def replay(self, changes: AsyncIterator[Change]) -> None:
         """Apply `changes`, which must cover all keys. Raises Failure if a change does not follow from earlier ones."""
@@ -122,36 +152,31 @@ class Replica:
         async for change in changes:
             batch.append(change)
             if len(batch) == _BATCH_CHANGES:
-                self._write(batch)
+                self._apply_batch(batch)
                 batch = []
-        self._write(batch)
+        self._apply_batch(batch)
 
-    def _read(self, key: bytes) -> Row | None:
+    def _read_row(self, key: bytes) -> Row | None:
         columns = self._database.execute("SELECT * FROM keys WHERE key = ?", (key,)).fetchone()
         return None if columns is None else Row(*columns)
 
-    def _write(self, batch: list[Change]) -> None:
+    def _apply_batch(self, batch: list[Change]) -> None:
         """Check that each change follows from the key's previous one, and write the batch in one transaction."""
-        self.changes += len(batch)
+        self.change_count += len(batch)
         self.has_erased |= any(change.event.kv.erased for change in batch)
         rows: dict[bytes, Row | None] = {}  # each key's newest row; None if the key does not exist
         for change in batch:
             kv = change.event.kv
             if kv.key not in rows:
-                rows[kv.key] = self._read(kv.key)
-            before = rows[kv.key]
-            # A change without a time comes from a restored snapshot, which may lack the changes before it.
-            if change.time_ns and not _follows(change, before):
-                what = f"the change in revision {before.mod_revision}" if before else "a key that does not exist"
-                raise Failure(
-                    f"the history is corrupt: {quote(kv.key)} in revision {kv.mod_revision} does not follow from {what}"
-                )
+                rows[kv.key] = self._read_row(kv.key)
+            _check_continuity(change, before=rows[kv.key])
             rows[kv.key] = None if change.event.type == "DELETE" else row_of(kv)
+
+        deleted_keys = [(key,) for key, row in rows.items() if row is None]
+        live_rows = [row for row in rows.values() if row is not None]
         self._database.execute("BEGIN")
-        self._database.executemany(
-            "DELETE FROM keys WHERE key = ?", [(key,) for key, row in rows.items() if row is None]
-        )
-        self._database.executemany("REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?)", filter(None, rows.values()))
+        self._database.executemany("DELETE FROM keys WHERE key = ?", deleted_keys)
+        self._database.executemany("REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?)", live_rows)
         self._database.execute("COMMIT")
 
     async def add_ttls(self, client: "Client", revision: int) -> None:
@@ -174,6 +199,19 @@ class Replica:
         for row in self.rows():
             digest.add(row)
         return digest
+
+
+def _check_continuity(change: Change, before: Row | None) -> None:
+    """Raise Failure if a change is missing between the key's row and this change."""
+    is_from_snapshot = change.time_ns == 0  # a restored snapshot has no times, and may lack earlier changes
+    if is_from_snapshot or _follows(change, before):
+        return
+
+    kv = change.event.kv
+    previous = f"the change in revision {before.mod_revision}" if before else "a key that does not exist"
+    raise Failure(
+        f"the history is corrupt: {quote(kv.key)} in revision {kv.mod_revision} does not follow from {previous}"
+    )
 
 
 def _follows(change: Change, before: Row | None) -> bool:

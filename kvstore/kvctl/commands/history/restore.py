@@ -1,12 +1,14 @@
 """`kvctl history restore`: bring the keys under a prefix back to an earlier state.
 
-A planned change is a `Difference` whose `before` is the key as it is now, and whose `after` is the key to restore.
-`after` is None if the key is to be deleted. `after_ttl` is 0 for no TTL, and None if the history does not know the TTL.
+The command reads the differences between the past and now, and reverses each. If config/color was red and is now blue,
+the planned change has blue as its `before` and red as its `after`. If the key did not exist then, `after` is None, and
+the key is deleted. `after_ttl` is 0 for no TTL, and None if the history does not know the TTL.
 """
 
 import os
 import sys
 from collections import Counter
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -14,7 +16,7 @@ import typer
 from kvstore.client import errors
 from kvstore.common.reserved import STREAM_KEYS, is_internal
 from kvstore.kvctl.arguments import Yes
-from kvstore.kvctl.changes import at_arguments, point_option, revision_text
+from kvstore.kvctl.changes import EMPTY_STORE_REVISION, at_arguments, point_option, revision_text
 from kvstore.kvctl.commands.history.query import print_difference
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import counted, quote, say, text_of
@@ -22,9 +24,18 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.history import Difference, Differences
+    from kvstore.client.history import Difference
 
 KEYS_MAX: Final = 10_000  # maximum keys per `history restore`; higher than any sensible --max-txn-ops
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    changes: "list[Difference]"
+    skipped: Counter[str]  # the number of keys that differ but are not restored, by reason
+    past_revision: int  # the revision to restore
+    past_time_ns: int
+    current_revision: int  # the store's revision when the plan was made
 
 
 async def history_restore(
@@ -56,25 +67,28 @@ async def history_restore(
     from_past = {f"from_{unit}": value for unit, value in past.items()}
     to_past = {f"to_{unit}": value for unit, value in past.items()}
 
-    diff, changes, skipped = await _plan_changes(client, raw_prefix, from_past)
-    _print_plan(session, changes, skipped)
-    await _report_other_ttls(client, raw_prefix, to_past, diff.to_revision)
-    point_text = revision_text(diff.from_revision, diff.from_time_ns)
-    if not changes:
-        keys = "other keys" if skipped else "keys"
+    plan = await _make_plan(client, raw_prefix, from_past)
+    _print_plan(session, plan.changes, plan.skipped)
+    await _report_ttl_differences(client, raw_prefix, to_past, plan.current_revision)
+    point_text = revision_text(plan.past_revision, plan.past_time_ns)
+    if not plan.changes:
+        keys = "other keys" if plan.skipped else "keys"
         say(f"Nothing to restore: the {keys} have the values that they had at {point_text}")
         return
 
     # Fail before the prompt if the transaction is too large or not permitted.
-    await _write(client, raw_prefix, diff.to_revision, changes, dry_run=True)
+    await _commit(client, raw_prefix, plan, dry_run=True)
     if not yes:
-        typer.confirm(f"Restore {_key_count(changes)} to {point_text}?", abort=True, err=True)
-    revision = await _write(client, raw_prefix, diff.to_revision, changes)
-    say(f"Changed {_key_count(changes)} in revision {revision}; `--at {revision - 1}` undoes this")
-    # The transaction's comparison cannot detect a key that was deleted since the first diff, so diff again.
-    _, missed, _ = await _plan_changes(client, raw_prefix, {"from_revision": diff.from_revision})
-    if missed:
-        raise Failure(f"{_key_count(missed)} more changed in the meantime: run the command again to restore them too")
+        typer.confirm(f"Restore {_key_count(plan.changes)} to {point_text}?", abort=True, err=True)
+    revision = await _commit(client, raw_prefix, plan)
+    say(f"Changed {_key_count(plan.changes)} in revision {revision}; `--at {revision - 1}` undoes this")
+
+    # The transaction's comparison cannot detect a key that was deleted since the plan was made, so plan again.
+    remaining = await _make_plan(client, raw_prefix, {"from_revision": plan.past_revision})
+    if remaining.changes:
+        raise Failure(
+            f"{_key_count(remaining.changes)} more changed in the meantime: run the command again to restore them too"
+        )
 
 
 def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[str]) -> None:
@@ -90,13 +104,9 @@ def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[
         say(f"Keys that get no TTL, because the history does not know whether they had one: {len(with_unknown_ttl)}")
 
 
-async def _plan_changes(
-    client: "Client", prefix: bytes, from_: dict[str, Any]
-) -> "tuple[Differences, list[Difference], Counter[str]]":
-    """Return the diff since `from_`, the changes that undo it, and the number of keys skipped for each reason."""
-    from kvstore.client.history import Difference
-
-    diff = await client.diff(prefix, prefix=True, **from_)
+async def _make_plan(client: "Client", prefix: bytes, from_past: dict[str, Any]) -> _Plan:
+    """Plan the changes that undo everything since a point. Raises Failure if they cannot be made."""
+    diff = await client.diff(prefix, prefix=True, **from_past)
     changes: list[Difference] = []
     skipped: Counter[str] = Counter()
     async for difference in diff:
@@ -106,25 +116,31 @@ async def _plan_changes(
         elif any(kv is not None and kv.lease for kv in (difference.before, difference.after)):
             skipped["have or had a lease"] += 1
         elif len(changes) == KEYS_MAX:
-            raise _too_large(f"more than {KEYS_MAX} keys")
+            raise _too_large_error(f"more than {KEYS_MAX} keys")
         else:
-            reverse = Difference(
-                before=difference.after,
-                after=difference.before,
-                before_ttl=difference.after_ttl,
-                after_ttl=difference.before_ttl,
-            )
-            changes.append(reverse)
-    for difference in changes:
-        if difference.after is not None and difference.after.erased:
+            changes.append(_reversed(difference))
+
+    for change in changes:
+        if change.after is not None and change.after.erased:
             raise Failure(
-                f"the value that {quote(difference.key)} had at that point has been erased, and nothing was restored: "
+                f"the value that {quote(change.key)} had at that point has been erased, and nothing was restored: "
                 "choose another point, or a prefix without this key"
             )
-    return diff, changes, skipped
+    return _Plan(changes, skipped, diff.from_revision, diff.from_time_ns, diff.to_revision)
 
 
-async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
+def _reversed(difference: "Difference") -> "Difference":
+    from kvstore.client.history import Difference
+
+    return Difference(
+        before=difference.after,
+        after=difference.before,
+        before_ttl=difference.after_ttl,
+        after_ttl=difference.before_ttl,
+    )
+
+
+async def _report_ttl_differences(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
     """Print the keys whose value is the same as at `past` but whose TTL differs. A diff omits such keys."""
     old_ttls = await _read_ttls(client, prefix, past)
     new_ttls = await _read_ttls(client, prefix, {"to_revision": revision})
@@ -141,8 +157,8 @@ async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, An
 
 async def _read_ttls(client: "Client", prefix: bytes, to: dict[str, Any]) -> dict[tuple[bytes, int], float]:
     """Return the known TTLs at a point, by each key and the hash of its value."""
-    # Revision 1 is the empty store, so this diff lists every key with its TTL.
-    diff = await client.diff(prefix, prefix=True, from_revision=1, **to, limit=KEYS_MAX)
+    # A diff against the empty store lists every key with its TTL.
+    diff = await client.diff(prefix, prefix=True, from_revision=EMPTY_STORE_REVISION, **to, limit=KEYS_MAX)
     ttls = {}
     async for difference in diff:
         kv = difference.after
@@ -157,20 +173,18 @@ def _ttl_text(ttl: float) -> str:
     return f"TTL {ttl:.13g}s" if ttl else "no TTL"
 
 
-async def _write(
-    client: "Client", prefix: bytes, revision: int, changes: "list[Difference]", *, dry_run: bool = False
-) -> int:
-    """Apply the changes if nothing under the prefix is newer than `revision`, and return the new revision.
+async def _commit(client: "Client", prefix: bytes, plan: _Plan, *, dry_run: bool = False) -> int:
+    """Apply the plan if no key under the prefix has been put since it was made, and return the new revision.
 
     A dry run uses a comparison that is always false, so the server checks the request's size and the user's permissions
     but writes nothing.
     """
     from kvstore.client import txn
 
-    revision_limit = 0 if dry_run else revision + 1  # no revision is less than 0
+    revision_limit = 0 if dry_run else plan.current_revision + 1  # no revision is less than 0
     unchanged = txn.mod_revision(prefix, prefix=True).less(revision_limit)
     operations: list[txn.AnyRequest] = []
-    for change in changes:
+    for change in plan.changes:
         if change.after:
             operations.append(txn.put(change.key, change.after.value, ttl=change.after_ttl or None))
         else:
@@ -179,9 +193,9 @@ async def _write(
     try:
         result = await client.txn(when=[unchanged], then=operations)
     except errors.RequestTooLarge:
-        raise _too_large("values of this size") from None
+        raise _too_large_error("values of this size") from None
     except errors.TooManyOperations:
-        raise _too_large(_key_count(changes)) from None
+        raise _too_large_error(_key_count(plan.changes)) from None
     if not result.succeeded and not dry_run:
         raise Failure("nothing was restored: a key has changed since the differences were read; run it again")
     return result.header.revision
@@ -191,7 +205,7 @@ def _key_count(changes: "list[Difference]") -> str:
     return counted(len(changes), "key")
 
 
-def _too_large(what: str) -> Failure:
+def _too_large_error(what: str) -> Failure:
     return Failure(
         f"one transaction cannot change {what}, and nothing was restored: restore longer prefixes one after another, "
         "or raise the server's --max-txn-ops and --max-request-bytes"

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import typer
 
@@ -28,6 +28,11 @@ BULK_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `
 IDS_SHOWN: Final = 10
 
 Force = Annotated[bool, typer.Option("--force", help="Do not let a workflow run compensate or cancel its children.")]
+
+
+class _DeadLetters(NamedTuple):
+    ids: list[str]
+    compensated_ids: list[str]  # those of `ids` that are workflow runs and have compensated
 
 
 async def task_signal(
@@ -109,24 +114,30 @@ async def task_retry(
     """
     _check_selection("retry", id_, queue, select_all)
     if select_all:
-        dead_letters = await _dead_letters(session, queue)
+        dead_letters = await _list_dead_letters(session, queue)
         if from_step:
             raise usage("task retry: --from-step needs the ID of one run")
-        compensated_ids = [task_id for task_id, has_compensated in dead_letters.items() if has_compensated]
-        confirmed = yes
-        if compensated_ids and not yes:
-            _confirm_resume(compensated_ids)
-            confirmed = True
-        retry = partial(session.client.tasks.retry, exact=True, confirmed=confirmed)
-        count = await _apply_to_all(retry, list(dead_letters))
+        count = await _retry_all(session, dead_letters, confirmed=yes)
     else:
-        confirmed = yes
-        if not yes and await _has_compensated(session, id_):
-            _confirm_resume([id_])
-            confirmed = True
-        await session.client.tasks.retry(id_, exact=False, from_step=_parse_step(from_step), confirmed=confirmed)
+        await _retry_one(session, id_, from_step, confirmed=yes)
         count = 1
     session.show({"retried": count}, str(count))
+
+
+async def _retry_all(session: Session, dead_letters: _DeadLetters, *, confirmed: bool) -> int:
+    """Return the number of retried tasks. `confirmed` means that the user agrees to resume compensated runs."""
+    if not confirmed and dead_letters.compensated_ids:
+        _confirm_resume(dead_letters.compensated_ids)
+        confirmed = True
+    retry = partial(session.client.tasks.retry, exact=True, confirmed=confirmed)
+    return await _apply_to_all(retry, dead_letters.ids)
+
+
+async def _retry_one(session: Session, id_: str, from_step: str, *, confirmed: bool) -> None:
+    if not confirmed and await _has_compensated(session, id_):
+        _confirm_resume([id_])
+        confirmed = True
+    await session.client.tasks.retry(id_, exact=False, from_step=_parse_step(from_step), confirmed=confirmed)
 
 
 def _parse_step(text: str) -> int | str | None:
@@ -173,10 +184,10 @@ async def task_dismiss(
     """
     _check_selection("dismiss", id_, queue, select_all)
     if select_all:
-        ids = list(await _dead_letters(session, queue))
+        dead_letters = await _list_dead_letters(session, queue)
         if_state = await dead_letter_condition(session.client)  # spares a task that was retried since the listing
         dismiss = partial(session.client.tasks.dismiss, exact=True, if_state=if_state)
-        count = await _apply_to_all(dismiss, ids)
+        count = await _apply_to_all(dismiss, dead_letters.ids)
     else:
         await session.client.tasks.dismiss(id_, exact=False)
         count = 1
@@ -190,10 +201,11 @@ def _check_selection(action: str, id_: str, queue: str, select_all: bool) -> Non
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
 
 
-async def _dead_letters(session: Session, queue: str) -> dict[str, bool]:
-    """Map the ID of each dead letter in the queue to whether it is a run that has compensated."""
-    tasks = session.client.tasks.find_all(queue=queue, state="failed")
-    return {task.id: task.has_compensated async for task in tasks}
+async def _list_dead_letters(session: Session, queue: str) -> _DeadLetters:
+    tasks = session.client.tasks.find_all(queue=queue, state="failed")  # the API's name for dead-lettered
+    has_compensated = {task.id: task.has_compensated async for task in tasks}
+    ids = list(has_compensated)
+    return _DeadLetters(ids, compensated_ids=[id_ for id_ in ids if has_compensated[id_]])
 
 
 async def _apply_to_all(action: Callable[[str], Awaitable[None]], ids: list[str]) -> int:

@@ -1,28 +1,24 @@
-"""`kvctl task delete`.
-
-A deleted task's bytes can linger in the members' files. --erase therefore commits an erasure, which makes every member
-rewrite its files. Django tasks also store their errors in keys under DJANGO_KEYS, whose history must be erased too.
-"""
+"""`kvctl task delete`. What --erase does after the deletion is in erasure.py."""
 
 import sys
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Collection
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from kvstore.client.errors import NotFound, PreconditionFailed, UpgradeRequired
-from kvstore.common.reserved import DJANGO_KEYS, QUEUE_KEYS
+from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.commands.history import erase as history_erase
 from kvstore.kvctl.commands.task import arguments
+from kvstore.kvctl.commands.task.erasure import ERASE_ALL_COMMANDS, advise_on_failure, erase_deleted_tasks
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import counted, escaped, flush, present, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
     from kvstore.client.tasks import Deleted, DeletionFilters
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
@@ -34,11 +30,6 @@ _COPIES_NOTE: Final = (
 _NOT_ERASED: Final = (
     "no task was deleted, so nothing was erased; "
     f"to erase tasks that were deleted earlier, run `kvctl history erase {QUEUE_KEYS.decode()}`"
-)
-_ERASE_TASKS_COMMAND: Final = f"kvctl history erase {QUEUE_KEYS.decode()} --yes"
-_ERASE_ALL_COMMANDS: Final = (
-    _ERASE_TASKS_COMMAND,
-    f"kvctl history erase {DJANGO_KEYS} --prefix --yes  # for Django tasks; erases the past errors of all of them",
 )
 
 
@@ -118,14 +109,14 @@ async def task_delete(
         plan = await _delete(session, ids, filters, dry_run=True)
         _confirm(plan, erase)
         confirmed_ids = plan.ids
-    with _advise_on_failure(_ERASE_ALL_COMMANDS) if erase else nullcontext():
+    with advise_on_failure(ERASE_ALL_COMMANDS) if erase else nullcontext():
         result = await _delete(session, ids, filters, among=confirmed_ids)
 
     _say_refusals(result)
     if erase:
         await _erase_and_report(session, result, wait_seconds)
     else:
-        session.show(_counts(result), str(result.deleted))
+        session.show(_counts_json(result), str(result.deleted))
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
@@ -143,10 +134,14 @@ async def _delete(
 
     among: limits the filters to the tasks that the user has confirmed.
     """
-    from kvstore.client.tasks import Deleted
+    if ids:
+        return await _delete_by_id(session, ids, dry_run)
+    return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
 
-    if not ids:
-        return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
+
+async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Deleted":
+    """Delete each task with its descendants, and merge the results. A refusal does not stop the other deletions."""
+    from kvstore.client.tasks import Deleted
 
     deleted: dict[str, None] = {}  # an ordered set
     reasons: dict[str, str] = {}
@@ -166,6 +161,7 @@ async def _delete(
         reasons |= result.reasons
         parents |= result.parents
 
+    # A task that was refused by itself may have been deleted along with a later one.
     refused = {id_: reason for id_, reason in reasons.items() if id_ not in deleted}
     return Deleted(tuple(deleted), refused, parents)
 
@@ -182,78 +178,27 @@ def _confirm(plan: "Deleted", erase: bool) -> None:
     typer.confirm("Delete and erase permanently?" if erase else "Delete permanently?", abort=True, err=True)
 
 
-def _counts(result: "Deleted") -> dict[str, int]:
+def _counts_json(result: "Deleted") -> dict[str, int]:
     return {"deleted": result.deleted, "refused": result.refused}
 
 
 async def _erase_and_report(session: Session, result: "Deleted", wait_seconds: float) -> None:
     if not result.deleted:
-        session.show(_counts(result), "0")
+        session.show(_counts_json(result), "0")
         flush()
         raise Failure(_NOT_ERASED)
 
     say(f"Deleted {counted(result.deleted, 'task')}.")
     for parent in sorted(result.parents - set(result.ids)):
-        with _advise_on_failure(_ERASE_ALL_COMMANDS), suppress(NotFound):
+        with advise_on_failure(ERASE_ALL_COMMANDS), suppress(NotFound):
             await session.client.tasks.get(parent)  # a probe: NotFound skips the warning
             say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
 
-    erasure_number = await _erase(session.client, result.ids)
+    erasure_number = await erase_deleted_tasks(session.client, result.ids)
     status = await history_erase.wait_for_erasure(session.client, erasure_number, wait_seconds)
-    document = _counts(result) | {"erasure": erasure_number} | history_erase.members_json(status, erasure_number)
+    document = _counts_json(result) | {"erasure": erasure_number} | history_erase.members_json(status, erasure_number)
     session.show(document, str(result.deleted))
-    history_erase.report(session, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
-
-
-async def _erase(client: "Client", ids: Collection[str]) -> int:
-    """Commit the erasures for these deleted tasks, and return the number of the last one."""
-    # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
-    with _advise_on_failure(_ERASE_ALL_COMMANDS):
-        django_plan = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
-        has_django = django_plan.values or django_plan.more
-        attempts = await _django_attempts(client, ids) if has_django else {}
-
-    if attempts:
-        remaining_commands = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
-        # `values()` is a live view, so a failure prints only the commands for the prefixes that are left.
-        with _advise_on_failure(remaining_commands.values()):
-            for prefix, keys in attempts.items():
-                range_end = max(keys) + b"\0"  # the first possible key after the last one
-                result = await client.erase_history(min(keys), range_end)
-                del remaining_commands[prefix]
-    else:
-        with _advise_on_failure([_ERASE_TASKS_COMMAND]):
-            result = await client.erase_history(QUEUE_KEYS)
-
-    if has_django:
-        say(f"Past errors of other Django tasks are kept; `kvctl history erase {DJANGO_KEYS} --prefix` erases them.")
-    return result.erasure.number
-
-
-async def _django_attempts(client: "Client", ids: Collection[str]) -> dict[str, set[bytes]]:
-    """Return the keys in the history that have held the errors of these tasks, by each task's prefix."""
-    from kvstore.client.tasks.deleting import django_prefix, is_django_attempt
-
-    prefixes = set(map(django_prefix, ids))
-    attempts: dict[str, set[bytes]] = {}
-    async for change in client.history(DJANGO_KEYS, prefix=True):
-        key = change.event.kv.key
-        prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")  # up to and including the last slash
-        if prefix in prefixes and is_django_attempt(key, prefix):
-            attempts.setdefault(prefix, set()).add(key)
-    return dict(sorted(attempts.items()))
-
-
-@contextmanager
-def _advise_on_failure(commands: Iterable[str]) -> Iterator[None]:
-    """If the block fails or is interrupted, print the commands that finish the erasure."""
-    try:
-        yield
-    except BaseException:
-        say("The erasure is NOT complete. A second run will not find the tasks deleted so far; to erase those, run:")
-        for command in commands:
-            say(f"  {command}")
-        raise
+    history_erase.report_outcome(session, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
 
 
 def _say_refusals(result: "Deleted") -> None:
