@@ -141,11 +141,9 @@ class Child:
         # A negative code means that a signal has killed the guard. For the child, the guard adds SIGNALLED to the
         # signal.
         signal_number = -code if code < 0 else code - guard.SIGNALLED
-        cause = (
-            f"signal {signal.Signals(signal_number).name}"
-            if signal_number in list(signal.Signals)
-            else f"exit code {code}"
-        )
+        cause = f"exit code {code}"
+        if signal_number in list(signal.Signals):
+            cause = f"signal {signal.Signals(signal_number).name}"
         return Failure(f"the task's child process exited unexpectedly, with {cause}", kind="crashed")
 
     async def _send(self, message: object) -> None:

@@ -109,12 +109,13 @@ class Worker:
         self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
         self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
         self._until_empty = until_empty
-        self._undone: dict[str, int] = {}  # by queue: the dead-lettered, waiting and delayed tasks at the last poll
-        self._must_sync = sync_schedules and bool(app.name)
+        # By queue: the dead-lettered, waiting and delayed tasks at the last poll.
+        self._leftover_counts: dict[str, int] = {}
+        self._must_sync_schedules = sync_schedules and bool(app.name)
         self._stopping = asyncio.Event()
         self._jobs: dict[int, Job] = {}  # by fencing token
-        self._tasks: set[asyncio.Task[None]] = set()  # one for each job
-        self._beaten_at = 0.0  # the monotonic time of the last heartbeat
+        self._job_handlers: set[asyncio.Task[None]] = set()  # one for each job
+        self._last_heartbeat_at = 0.0  # the monotonic time of the last heartbeat
         self._outage_since: float | None = None
         task_log = TaskLog(task_logger)
         self._children = Children(
@@ -197,7 +198,7 @@ class Worker:
 
     async def _run_session(self) -> None:
         try:
-            if self._must_sync:
+            if self._must_sync_schedules:
                 await self._sync_schedules()
             async with Session(self._app.client, self._ttl, outlasts_outages=True) as session:
                 await self._serve(session)
@@ -220,7 +221,7 @@ class Worker:
         try:
             deleted = await self._app.sync_schedules()
             log.info("schedules synchronized", app=self._app.name, deleted=deleted)
-            self._must_sync = False
+            self._must_sync_schedules = False
         except (NoSpace, QuotaExceeded) as error:  # start anyway, because the worker is needed to free the space
             log.error("could not store the app's schedules", reason=error.message)
 
@@ -244,7 +245,7 @@ class Worker:
             self._keeper.lease = 0  # there is nothing left to renew
             for job in self._jobs.values():
                 job.stopped = None  # tells `_execute` that this cancellation is not to be reported
-            await _cancel([*tasks, *self._tasks])
+            await _cancel([*tasks, *self._job_handlers])
             self._jobs.clear()
 
     def _capacity(self) -> int:
@@ -271,7 +272,7 @@ class Worker:
         while True:
             self._keeper.pulse(self._runner.loop_deadline)
             if self._jobs:
-                self._beat(stream)
+                self._send_heartbeat(stream)
             if registered != self._registration() and not self.is_stopping:
                 registered = self._registration()
                 queues, capacity = registered
@@ -285,7 +286,7 @@ class Worker:
             if late > BLOCKED_WARNING_SECONDS:
                 log.warning("worker was blocked; run CPU-bound or blocking tasks isolated", seconds=round(late, 1))
 
-    def _beat(self, stream: WorkStream) -> None:
+    def _send_heartbeat(self, stream: WorkStream) -> None:
         progress = {}
         stalled = []  # the attempts whose `run_timeout` the cluster must not enforce
         for token, job in self._jobs.items():
@@ -295,16 +296,16 @@ class Worker:
             if waits_for_cluster and job.deadline < math.inf:
                 stalled.append(token)
         stream.beat(progress, stalled)
-        self._beaten_at = time.monotonic()
+        self._last_heartbeat_at = time.monotonic()
 
-    def _beat_faster(self, stream: WorkStream, job: Job) -> None:
+    def _send_extra_heartbeats(self, stream: WorkStream, job: Job) -> None:
         """Send additional heartbeats while the worker holds a job whose `heartbeat_timeout` needs them."""
         seconds = job.task.heartbeat_timeout_ms / 1000 / HEARTBEATS_PER_TIMEOUT
         if 0 < seconds < HEARTBEAT_SECONDS and self._jobs.get(job.assigned.token) is job:
             seconds = max(seconds, HEARTBEAT_SECONDS_MIN)
-            if time.monotonic() - self._beaten_at > seconds / 2:  # one heartbeat serves all jobs
-                self._beat(stream)
-            asyncio.get_running_loop().call_later(seconds, self._beat_faster, stream, job)
+            if time.monotonic() - self._last_heartbeat_at > seconds / 2:  # one heartbeat serves all jobs
+                self._send_heartbeat(stream)
+            asyncio.get_running_loop().call_later(seconds, self._send_extra_heartbeats, stream, job)
 
     async def _drain(self, stream: WorkStream) -> None:
         """Wait for `stop`, let the running attempts finish, and put the others back."""
@@ -315,13 +316,13 @@ class Worker:
         for job in self._jobs.values():
             if not job.started_at:
                 job.stop(GIVEN_BACK)
-        if self._tasks:
-            log.info("waiting for running tasks to finish", tasks=len(self._tasks))
-            await asyncio.wait(self._tasks, timeout=self._grace)
+        if self._job_handlers:
+            log.info("waiting for running tasks to finish", tasks=len(self._job_handlers))
+            await asyncio.wait(self._job_handlers, timeout=self._grace)
         for job in self._jobs.values():
             job.stop(GIVEN_BACK)
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=GIVE_BACK_SECONDS)
+        if self._job_handlers:
+            await asyncio.wait(self._job_handlers, timeout=GIVE_BACK_SECONDS)
 
     async def _stop_when_empty(self) -> None:
         empty_polls = 0
@@ -332,18 +333,18 @@ class Worker:
             else:
                 empty_polls += 1
 
-        if empty_polls == EMPTY_POLLS and any(self._undone.values()):
-            log.warning("stopping although the queues have dead letters or paused tasks", counts=self._undone)
+        if empty_polls == EMPTY_POLLS and any(self._leftover_counts.values()):
+            log.warning("stopping although the queues have dead letters or paused tasks", counts=self._leftover_counts)
         self.stop()
 
     async def _has_backlog(self) -> bool:
-        """Poll the queues, update `_undone`, and return whether work is left. In an outage, assume that it is."""
+        """Poll the queues, update `_leftover_counts`, and return whether work is left. An outage counts as work."""
         try:
             queues = await self._app.client.tasks.queues(*self._queues)
         except (Unavailable, Overloaded):
             return True
 
-        self._undone = {queue.name: queue.dead + queue.waiting + queue.delayed for queue in queues}
+        self._leftover_counts = {queue.name: queue.dead + queue.waiting + queue.delayed for queue in queues}
         if any(queue.running for queue in queues):
             return True
         return any(queue.waiting or queue.delayed for queue in queues if not queue.paused)
@@ -375,10 +376,10 @@ class Worker:
                 job.linger = linger
                 linger.running += 1
             task = create_task(self._handle(session, stream, job))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._job_handlers.add(task)
+            task.add_done_callback(self._job_handlers.discard)
             if job.task.heartbeat_timeout_ms:
-                self._beat_faster(stream, job)
+                self._send_extra_heartbeats(stream, job)
 
         for token in message.cancelled:
             if token in self._jobs:

@@ -23,7 +23,7 @@ active: ContextVar[Any] = ContextVar("kvstore workflow", default=None)  # the `R
 in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=False)
 
 
-def is_handling() -> bool:
+def is_handling_error() -> bool:
     """Whether the caller is handling an exception, as compensation does."""
     if in_handler.get():
         return True
@@ -36,7 +36,7 @@ def is_handling() -> bool:
 def branch_context() -> Context:
     """Return the context for a task that the caller starts."""
     context = copy_context()
-    if is_handling():
+    if is_handling_error():
         context.run(in_handler.set, True)
     return context
 
@@ -53,7 +53,7 @@ def follow_attempt(earlier: Context, later: Context) -> None:
 def calling_frames() -> list[FrameType]:
     """Return the caller's stack within its branch, from the innermost frame."""
     frames = []
-    end = _Watched._resume.__code__  # the frames from there on belong to the event loop
+    end = _CoroutineProxy._resume.__code__  # the frames from there on belong to the event loop
     frame: FrameType | None = sys._getframe(1)  # this function's own frame would make a cycle with `frames`
     while frame is not None and frame.f_code is not end:
         frames.append(frame)
@@ -93,8 +93,8 @@ class Branch(asyncio.Task[Any]):
             self.attempt_context = parent.attempt_context
             self._inherit(parent)
 
-        self._watched = _Watched(coroutine, self)
-        super().__init__(self._watched, loop=loop, name=name, context=context or branch_context())
+        self._proxy = _CoroutineProxy(coroutine, self)
+        super().__init__(self._proxy, loop=loop, name=name, context=context or branch_context())
         if branches.root is None:
             branches.root = self
         branches.live[self] = None
@@ -115,7 +115,7 @@ class Branch(asyncio.Task[Any]):
         """Break the cycles of a branch that has ended, so that it is freed without the garbage collector."""
         self.awaited = None
         self._parent = None
-        del self._watched._branch
+        del self._proxy._branch
 
     def get_coro(self) -> Any:
         return self._coroutine
@@ -172,7 +172,7 @@ class Branches:
         self.live: dict[Branch, None] = {}
         self.live_ids: set[int] = set()
         # Those that await a future which the loop has not made. Only something unknown, like a thread, can complete it.
-        self.outside: set[Branch] = set()
+        self.awaiting_foreign: set[Branch] = set()
         self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
         self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
@@ -193,7 +193,7 @@ class Branches:
         """Forget a branch that has ended, and collect its error if it has outlived the function."""
         del self.live[branch]
         self.live_ids.discard(branch.id)
-        self.outside.discard(branch)
+        self.awaiting_foreign.discard(branch)
         branch.release()
         if branch.cancelled():
             return
@@ -222,7 +222,7 @@ def _identity(coroutine: Any) -> list[object]:
 
 
 @final
-class _Watched(Coroutine[Any, Any, Any]):
+class _CoroutineProxy(Coroutine[Any, Any, Any]):
     """Stands between a branch and its coroutine, and so sees what the coroutine awaits and raises."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
@@ -277,9 +277,9 @@ class _Watched(Coroutine[Any, Any, Any]):
 
         branch.awaited = awaited
         if type(awaited) is asyncio.Future:  # the futures of the run's loop are subclasses
-            branches.outside.add(branch)
-        elif branches.outside:
-            branches.outside.discard(branch)
+            branches.awaiting_foreign.add(branch)
+        elif branches.awaiting_foreign:
+            branches.awaiting_foreign.discard(branch)
         return awaited
 
     def _await_foreign(self, future: "asyncio.Future[Any]") -> Any:

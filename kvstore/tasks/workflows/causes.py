@@ -9,7 +9,7 @@ from kvstore.tasks.attempt.outcome import leaves
 
 class ReturnedStep(NamedTuple):
     number: int  # of its entry
-    is_handling: bool  # it was called while an exception was being handled
+    is_handling_error: bool  # it was called while an exception was being handled
     is_root: bool  # the function's own branch has called it
 
 
@@ -50,14 +50,14 @@ class Causes:
         """Return the entry of the first step that has compensated for the function's final error, or 0 if none has."""
         starts = [cause.steps_before for cause in self._find_all(error)]
         start = min(starts, default=self._end_of_work())
-        numbers = [step.number for step in self.steps[start:] if step.is_handling or step.is_root]
+        numbers = [step.number for step in self.steps[start:] if step.is_handling_error or step.is_root]
         return min(numbers, default=0)
 
     def _end_of_work(self) -> int:
         """Return the index after the last step that the function's own branch has called outside of handlers."""
         end = 0
         for index, step in enumerate(self.steps):
-            if step.is_root and not step.is_handling:
+            if step.is_root and not step.is_handling_error:
                 end = index + 1
         return end
 

@@ -12,12 +12,12 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.deliveries import EntryRequest
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.errors import load_error
-from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.steps import decoded, failed_entry, step
+from kvstore.tasks.workflows.steps import decode_or_stop, failed_entry, step
 from kvstore.tasks.workflows.threads import awaited
 
 P = ParamSpec("P")
@@ -51,15 +51,15 @@ class Child(Generic[R]):
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
         async with asyncio.timeout(seconds), self._waiting:
             # The child's end arrives under the key of its start. The wait itself has no record.
-            operation = replace(started, kind="result", branch=branch, record=0)
-            action = self._resume if started.key in run.journal.resumed else None
-            want = Want(operation, action, reason=f"child {started.name}", is_wait=True)
+            operation = replace(started, kind="result", branch=branch, record_number=0)
+            action = self._resume if started.key in run.journal.retried_keys else None
+            request = EntryRequest(operation, action, reason=f"child {started.name}", is_wait=True)
             if self._end is None:
-                self._end = await run.receive(want)
+                self._end = await run.receive(request)
             end = self._end
 
         if end.state == DONE:
-            return cast(R, decoded(run, self._decode, end.data))
+            return cast(R, decode_or_stop(run, self._decode, end.data))
         error = TaskCancelled(self.id) if end.state == CANCELLED else TaskFailed(end.error)
         raise run.causes.add(error, [end.number])
 
@@ -110,7 +110,7 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     has_chosen_id = "id" in function._options
     identity = task.id if has_chosen_id else function._signature().normalise(args, kwargs)
     operation = run.operation("child", task.name, function.name, identity)
-    entry = await run.receive(Want(operation, lambda: _start(run, operation, task)))
+    entry = await run.receive(EntryRequest(operation, lambda: _start(run, operation, task)))
     if entry.error:
         raise run.causes.add(load_error(entry), [entry.number])
     return Child(run, operation, entry, function.decode_result)

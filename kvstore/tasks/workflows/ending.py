@@ -7,8 +7,9 @@ from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.run import Run
 
 log = Logger(__name__)
@@ -62,7 +63,7 @@ async def _continue(run: Run, attempt: Attempt, payload: bytes) -> None:
 
     journal = run.journal
     kept = {signal.number for signal in journal.unread_signals()}
-    kept.add(run.status or _inherited_status(journal))  # `run.status` is an entry's number, or 0 if none was set
+    kept.add(run.status_number or _inherited_status(journal))
     kept.update(run.open_cancel_requests)
     obsolete = [entry.number for entry in journal.entries if entry.number not in kept]
     await journal.write(JournalEntry(kind=Kind.CONTINUED, key="continued", data=payload, numbers=obsolete))
@@ -86,7 +87,7 @@ def _entries_to_forget(run: Run, error: BaseException, *, is_cancelled: bool) ->
     journal = run.journal
     causes = sorted(run.causes.entries(error))
     if is_cancelled and not causes:
-        causes = sorted([*journal.cancel_requests, journal.cancelling])
+        causes = sorted([*journal.cancel_requests, journal.cancelling_at])
 
     # Resuming also retries the failures that the function has never seen, as in the other branches of a `gather`.
     unseen = set()

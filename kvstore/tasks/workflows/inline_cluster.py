@@ -20,8 +20,8 @@ from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Failure, Outcome, Success
 from kvstore.tasks.connections import in_inline_run
 from kvstore.tasks.inline import fake_revision
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.inline_keys import InlineKeys, warn_not_simulated
-from kvstore.tasks.workflows.journal import Kind
 
 NO_CRASH: Final = 0
 

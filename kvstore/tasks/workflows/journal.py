@@ -1,42 +1,21 @@
 """A worker's copy of a run's journal. A run acts only on what it finds here, whether it is replaying or not.
 
-Entries are numbered from 1, so the number 0 means none. The entries of one *operation*, such as a step, share a key. A
-*record* is an entry that a worker has written. The cluster writes the others, such as signals. *Log time* is the
-cluster's clock, which never goes back.
+Entries are numbered from 1, so the number 0 means none. The entries of one *operation*, such as a step, share a key,
+and the first of them is the operation's *record*. `is_record` is true for any entry that a worker has written. The
+cluster writes the others, such as signals. *Log time* is the cluster's clock, which never goes back.
 """
 
 import asyncio
-from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import Final, final
+from typing import final
 
 from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, is_record
 from kvstore.common.transactions import AnyTxn
-from kvstore.pb.tasks_pb2 import CANCELLED, Checkpoint, JournalEntry, Task
+from kvstore.pb.tasks_pb2 import Checkpoint, JournalEntry, Task
+from kvstore.tasks.workflows.entries import BEGINNINGS, NOTE, Kind
+from kvstore.tasks.workflows.rewinds import Rewinds
 from kvstore.tasks.workflows.store import Store
-
-Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind
-
-# The kinds of entries with which an operation begins. Those of the first group stand for an effect.
-EFFECTS: Final = (Kind.STEP, Kind.RETRY, Kind.CHILD)
-BEGINNINGS: Final = (*EFFECTS, Kind.VALUE, Kind.PATCH, Kind.SLEEP, Kind.WAIT)
-INTERIM: Final = (Kind.RETRY, Kind.SLEEP, Kind.WAIT)  # after these kinds, an operation needs another entry
-
-NOTE: Final = "note"  # the key of the VALUE entries that belong to no operation
-# In an operation's entry, `numbers` is a *stamp*: one of these, and then what that mode needs for later replays.
-STRICT_STAMP: Final = 1
-LENIENT_STAMP: Final = 2
-
-ROUNDING_MS: Final = 2  # the error of a start time, which is computed from two rounded times
-
-
-def stamp_of(entry: JournalEntry, mode: int) -> Sequence[int]:
-    """Return the numbers of the entry's stamp, or nothing if it has no stamp of this mode."""
-    numbers = entry.numbers
-    if not numbers or entry.kind > Kind.CHILD:  # the later kinds have other uses for `numbers`
-        return ()
-    return numbers[1:] if numbers[0] == mode else ()
 
 
 def signal_slot(name: str) -> str:
@@ -59,35 +38,33 @@ class Journal:
         self.entries: list[JournalEntry] = []
         self.size = 0  # the bytes of the entries
         self.undelivered: dict[str, deque[JournalEntry]] = defaultdict(deque)  # by slot
-        self.expected: list[JournalEntry] = []  # the first entries of earlier attempts that a replay should come to
-        self.unseen_records: list[JournalEntry] = []  # all entries of earlier attempts, until the replay takes them
+        # The first entries of earlier attempts that a replay should come to.
+        self.records_to_claim: list[JournalEntry] = []
+        self.newly_loaded: list[JournalEntry] = []  # all entries of earlier attempts, until the replay takes them
         self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
         self.received_signals = 0
 
         # How far the run has come, as numbers of entries
-        self.seen = 0  # the newest entry
-        self.loaded = 0  # the newest entry when this attempt began
-        self.replayed = -1  # earlier attempts have acted on the entries up to this one; -1 if there were none
+        self.last_number = 0  # the newest entry
+        self.loaded_until = 0  # the newest entry when this attempt began
+        self.acted_until = -1  # earlier attempts have acted on the entries up to this one; -1 if there were none
         self.suspended_at = 0  # the `seen` of the run's last suspension
         self.cancel_requests: list[int] = []  # the CANCEL entries
-        self.cancelling = 0  # the CANCELLING entry, if there is one
+        self.cancelling_at = 0  # the CANCELLING entry, if there is one
 
         # Indexes
-        self.keys: dict[int, str] = {}  # by `JournalEntry.call`
-        self.owners: dict[str, int] = {}  # by key: the branch that has made the record, unless that was forgotten
+        self.key_by_call: dict[int, str] = {}  # by `JournalEntry.call`
+        # By key: the branch that has made the record, unless that was forgotten.
+        self.branch_by_key: dict[str, int] = {}
         self.children: dict[str, str] = {}  # by key: the ids of the children that have not finished
-        self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
-        self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
-        self.branches: dict[int, int] = {}  # by branch: the number of its first entry
+        self.first_number_by_key: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
+        self._last_number_by_key: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
+        self.first_number_by_branch: dict[int, int] = {}  # by branch: the number of its first entry
 
         # The effects of resuming a failed or cancelled run
         self.resumes: list[JournalEntry] = []
-        self.rewound = 0  # the newest RESUME entry that has made the run forget something
-        # What followed a failure, with the entry at which that began. It counts, but a resumed run need not come to it.
-        self.abandoned: dict[int, int] = {}
-        self.forgotten: set[int] = set()  # the failures and cancellations that no longer count
-        self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten
-        self.discarded: set[str] = set()  # the keys of operations that a rerun from a step has replaced
+        self.rewinds = Rewinds()  # which entries no longer count
+        self.retried_keys: set[str] = set()  # of the operations whose failure was forgotten
 
     @property
     def now_ms(self) -> int:
@@ -107,7 +84,7 @@ class Journal:
         """
         self._clock_ms = float("-inf")
         entries = await self._read(after=0)
-        self._apply_resumes(entries)
+        self.rewinds.read(entries)
 
         obsolete: set[int] = set()
         for entry in entries:
@@ -118,7 +95,7 @@ class Journal:
 
         if loaded is None:
             loaded = entries[-1].number if entries else 0
-        self.loaded = loaded
+        self.loaded_until = loaded
         for entry in entries:
             if entry.number not in obsolete:
                 self._add(entry)
@@ -139,66 +116,23 @@ class Journal:
         if any(entry.kind in (Kind.CONTINUED, Kind.FAILED, Kind.RESUME) for entry in new_entries):
             return False
 
-        self.loaded = entries[-1].number
+        self.loaded_until = entries[-1].number
         for entry in entries:
             self._add(entry)
         return True
 
-    def _apply_resumes(self, entries: list[JournalEntry]) -> None:
-        """Work out which entries no longer count, because somebody has resumed the run or rerun it from a step."""
-        failure: JournalEntry | None = None  # the FAILED entry, unless the run has gone on since
-        for index, entry in enumerate(entries):
-            if entry.kind == Kind.RESUME:
-                if failure is not None:
-                    self.rewound = entry.number
-                    self._forget_failure(entries[:index], failure)
-                if entry.numbers:  # a rerun from a step
-                    self.rewound = entry.number
-                    rerun_from = entry.numbers[0]
-                    self._discard_from(entries[:index], rerun_from)
-                    self._forget_cancellations(entries[:index], rerun_from)
-                failure = None
-            elif is_record(entry):
-                failure = entry if entry.kind == Kind.FAILED else None
-
-    def _forget_failure(self, entries: list[JournalEntry], failure: JournalEntry) -> None:
-        self.forgotten.update(failure.numbers)
-        aftermath = _since_failure(entries, failure)
-        for entry in aftermath:
-            self.abandoned[entry.number] = aftermath[0].number
-            if entry.state == CANCELLED:
-                self.forgotten.add(entry.number)
-
-    def _discard_from(self, entries: list[JournalEntry], number: int) -> None:
-        """Discard the operations from this entry on, except those that another branch had started before it."""
-        first_entries = {entry.key: entry for entry in reversed(entries) if entry.kind in BEGINNINGS}
-        chosen = next((entry for entry in first_entries.values() if entry.number == number), JournalEntry())
-        for key, entry in first_entries.items():
-            began_before = _start_ms(entry) + ROUNDING_MS < _start_ms(chosen)
-            ran_beside = began_before and entry.branch != chosen.branch
-            if entry.number >= number and not ran_beside:
-                self.discarded.add(key)
-
-    def _forget_cancellations(self, entries: list[JournalEntry], number: int) -> None:
-        """Forget the cancellations that had not begun before this entry."""
-        begun = [entry.number for entry in entries if entry.kind == Kind.CANCELLING and entry.number < number]
-        last_kept = max(begun, default=0)
-        for entry in entries:
-            if entry.number > last_kept and entry.kind in (Kind.CANCEL, Kind.CANCELLING):
-                self.forgotten.add(entry.number)
-
     def timeout_start_ms(self, begun: JournalEntry) -> int:
         """Return the log time from which a timeout counts. One that has not expired restarts with a resumed run."""
         following = self.undelivered[begun.key]
-        expiry = following[0].number if following else self.seen + 1
+        expiry = following[0].number if following else self.last_number + 1
         resume_times = [resume.time_ms for resume in self.resumes if resume.number < expiry]
         return max([begun.time_ms, *resume_times])
 
     async def refresh(self, number: int | None = None) -> None:
         """Read the new entries, unless the entry with this number is known by now."""
         async with self._refresh_lock:
-            if number is None or number > self.seen:
-                for entry in await self._read(self.seen):
+            if number is None or number > self.last_number:
+                for entry in await self._read(self.last_number):
                     self._add(entry)
 
     async def write(
@@ -208,12 +142,12 @@ class Journal:
 
         If an earlier request has appended another entry with this key in the meantime, that entry counts instead.
         """
-        checkpoint = Checkpoint(entry=entry, after=self._last.get(entry.key, 0), is_status=is_status)
+        checkpoint = Checkpoint(entry=entry, after=self._last_number_by_key.get(entry.key, 0), is_status=is_status)
         if entry.kind == JournalEntry.CHILD:
             checkpoint.reads_child_id = True
         checkpoint.received_signals = self.received_signals
         response = await self.store.write(checkpoint, txn, tasks)
-        if response.number == self.seen + 1:  # no other entry has come between, so nothing needs to be read
+        if response.number == self.last_number + 1:  # no other entry has come between, so nothing needs to be read
             entry.number = response.number
             entry.time_ms = response.time_ms
             if response.child_id:
@@ -234,7 +168,7 @@ class Journal:
             self.serial = page.serial
             self.offset_ms = page.offset_ms
             if page.seen:
-                self.replayed = max(self.replayed, page.seen)
+                self.acted_until = max(self.acted_until, page.seen)
             self.suspended_at = max(self.suspended_at, page.seen)
             self._note_time(page.now_ms)
         return entries
@@ -254,27 +188,27 @@ class Journal:
 
     def _add(self, entry: JournalEntry) -> None:
         """Take an entry into this copy, unless it is known. Only an entry that still counts is indexed."""
-        if entry.number <= self.seen:
+        if entry.number <= self.last_number:
             return
         key = entry.key
-        self.seen = entry.number
+        self.last_number = entry.number
         self.entries.append(entry)
         self.size += entry.ByteSize()
         self._note_time(entry.time_ms)
         if is_record(entry):
-            self._last[key] = entry.number
-            if entry.number <= self.loaded:
-                self.replayed = max(self.replayed, entry.number - 1)  # its writer may have crashed at once
-            if self.continued.number < entry.number <= self.loaded:
-                self.unseen_records.append(entry)
+            self._last_number_by_key[key] = entry.number
+            if entry.number <= self.loaded_until:
+                self.acted_until = max(self.acted_until, entry.number - 1)  # its writer may have crashed at once
+            if self.continued.number < entry.number <= self.loaded_until:
+                self.newly_loaded.append(entry)
 
-        if key in self.discarded or key == NOTE:
+        if key in self.rewinds.discarded_keys or key == NOTE:
             return
         if entry.call:  # only the entries of operations have this hash, and not those from older workers
-            self.keys[entry.call] = key
-            self.branches.setdefault(entry.branch, entry.number)
-        if entry.number in self.forgotten:
-            self.resumed.add(key)
+            self.key_by_call[entry.call] = key
+            self.first_number_by_branch.setdefault(entry.branch, entry.number)
+        if entry.number in self.rewinds.forgotten:
+            self.retried_keys.add(key)
             return
         self._index(entry)
 
@@ -283,16 +217,16 @@ class Journal:
         kind = entry.kind
         key = entry.key
         if entry.call:
-            self.owners[key] = entry.branch
-        if kind in BEGINNINGS and key not in self.first:
-            self.first[key] = entry.number
-            if self.continued.number < entry.number <= self.loaded and entry.number not in self.abandoned:
-                self.expected.append(entry)
+            self.branch_by_key[key] = entry.branch
+        if kind in BEGINNINGS and key not in self.first_number_by_key:
+            self.first_number_by_key[key] = entry.number
+            if self.continued.number < entry.number <= self.loaded_until and entry.number not in self.rewinds.aftermath:
+                self.records_to_claim.append(entry)
 
         if kind == Kind.CANCEL:
             self.cancel_requests.append(entry.number)
         elif kind == Kind.CANCELLING:
-            self.cancelling = entry.number
+            self.cancelling_at = entry.number
         elif kind == Kind.RESUME:
             self.resumes.append(entry)
         elif kind == Kind.CHILD:
@@ -303,21 +237,3 @@ class Journal:
         slot = signal_slot(entry.name) if kind == Kind.SIGNAL else key
         self.undelivered[slot].append(entry)
         self.on_entry(slot)
-
-
-def _start_ms(entry: JournalEntry) -> int:
-    """Return when an operation began. A step gets its entry only when it ends."""
-    return entry.time_ms - entry.took_ms
-
-
-def _since_failure(entries: list[JournalEntry], failure: JournalEntry) -> list[JournalEntry]:
-    """Return the entries from the one that has failed the run, or from the first step of its compensation."""
-    causes = set(failure.numbers)
-    start = failure.number
-    if failure.compensated_from:
-        start = min(start, failure.compensated_from)
-    for entry in entries:
-        if entry.number in causes and entry.kind not in INTERIM:
-            start = min(start, entry.number)
-    index = bisect_left(entries, start, key=lambda entry: entry.number)
-    return entries[index:]

@@ -1,10 +1,14 @@
 """Matches the operations of a replay with the records of earlier attempts.
 
-An operation's *identity* is a digest of its name and arguments. Its *key* is that digest and a number, which tells
-equal operations apart. An operation *claims* the record that its own branch has made with the same call. Records of
-workers that knew no branches are claimed in the order of their numbers.
+A *record* is the first journal entry of an operation, and a *branch* is an asyncio task of the run. If two branches
+each call `step(charge, 7)`, three values describe these operations:
 
-A *record* is the first journal entry of an operation, and a *branch* is an asyncio task of the run.
+    identity     a digest of the kind, name and arguments    the same for both
+    key          IDENTITY.1 and IDENTITY.2                   depends on which branch came first
+    call_hash    a hash of the branch and of its call        differs, and is the same in every replay
+
+The journal stores entries by key. A replayed operation looks up its key by its `call_hash`, and so *claims* the record
+that its own branch has made. Older workers stored no hashes, so their records are claimed in the order of the keys.
 """
 
 from collections import OrderedDict, defaultdict
@@ -14,8 +18,9 @@ from math import inf
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.branches import Branch
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.journal import Journal
 
 
 @dataclass(eq=False, slots=True)
@@ -26,11 +31,15 @@ class Operation:
     name: str
     identity: str
     branch: Branch
-    call: int  # tells it from equal operations, whatever the order in which the branches run
+    call_hash: int  # tells it from equal operations, whatever the order in which the branches run
     key: str = ""
-    record: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
+    record_number: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
     called_after: int = 0  # the newest entry that had been delivered when it was called
-    is_handling: bool = False  # it was called while an exception was being handled
+    is_handling_error: bool = False  # it was called while an exception was being handled
+
+    @property
+    def has_record(self) -> bool:
+        return self.record_number != 0
 
     @property
     def has_effect(self) -> bool:
@@ -41,77 +50,81 @@ class Replay:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # by key: the first entry of each record
-        self.delivered = journal.continued.number  # the newest entry that the replay has acted on
-        self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
-        self._taken = set(journal.discarded)  # the keys that are in use
-        self._counts: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
+        self.last_delivered = journal.continued.number  # the newest entry that the replay has acted on
+        self.unclaimed_patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
+        self._used_keys = set(journal.rewinds.discarded_keys)  # the keys that are in use
+        self._last_suffixes: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
 
     def expect_more(self) -> None:
         """Take over the records that the journal has loaded."""
-        for entry in self._journal.expected:
-            if entry.key not in self._taken:
+        for entry in self._journal.records_to_claim:
+            if entry.key not in self._used_keys:
                 self._expect(entry)
-        self._journal.expected.clear()
-        self._journal.unseen_records.clear()
+        self._journal.records_to_claim.clear()
+        self._journal.newly_loaded.clear()
 
     def _expect(self, entry: JournalEntry) -> None:
         self.unclaimed[entry.key] = entry
         if entry.kind == Kind.PATCH and entry.data == b"true":
-            self._patches[entry.key] = entry
+            self.unclaimed_patches[entry.key] = entry
 
     def identity(self, *values: object) -> str:
         """Return a digest of the values. It changes whenever the run continues as new, so old records never match."""
         return digest(self._journal.continued.number, *values)
 
-    def free_key(self, identity: str, branch: Branch | None = None) -> str:
+    def allocate_key(self, identity: str, branch: Branch | None = None) -> str:
         """Allocate the next key for this identity that is neither in use, nor recorded for another call."""
         while True:
-            self._counts[identity] += 1
-            key = f"{identity}.{self._counts[identity]}"
-            if key in self._taken:
+            self._last_suffixes[identity] += 1
+            key = f"{identity}.{self._last_suffixes[identity]}"
+            if key in self._used_keys:
                 continue
-            owner = self._journal.owners.get(key)
+            owner = self._journal.branch_by_key.get(key)
             if owner is None or self._is_successor(branch, owner, key):
                 return key
 
     def _is_successor(self, branch: Branch | None, owner: int, key: str) -> bool:
-        """Whether the branch takes over a record, because new code has replaced its owner since the run was resumed."""
+        """Whether the branch takes over a record from `owner`, the id of the branch that has made it.
+
+        A run may fail, and be resumed with code that makes the same call in another branch. That branch inherits the
+        record if it had no entry before the run was resumed, and if the owner is not running.
+        """
         if branch is None or key in self.unclaimed:
             return False
-        first = self._journal.first.get(key, inf)
+        first = self._journal.first_number_by_key.get(key, inf)
         next_resume = next((resume.number for resume in self._journal.resumes if resume.number > first), inf)
-        is_new_branch = self._journal.branches.get(branch.id, inf) >= next_resume
+        is_new_branch = self._journal.first_number_by_branch.get(branch.id, inf) >= next_resume
         return is_new_branch and owner not in branch.branches.live_ids
 
     def begin(self, operation: Operation) -> None:
         """Give an operation its key."""
         key = self._recorded_key(operation)
-        if key is None or key in self._taken:
-            key = self.free_key(operation.identity, operation.branch)
-        operation.called_after = self.delivered
+        if key is None or key in self._used_keys:
+            key = self.allocate_key(operation.identity, operation.branch)
+        operation.called_after = self.last_delivered
         self.claim(operation, key)
 
     def _recorded_key(self, operation: Operation) -> str | None:
-        return self._journal.keys.get(operation.call)
+        return self._journal.key_by_call.get(operation.call_hash)
 
     def claim(self, operation: Operation, key: str) -> None:
         """Give the operation this key, and the record under it if an earlier attempt has written one."""
-        self._taken.add(key)
-        first = self._journal.first.get(key, 0)
+        self._used_keys.add(key)
+        first = self._journal.first_number_by_key.get(key, 0)
         operation.key = key
-        operation.record = first if first <= self._journal.loaded else 0
-        self._forget(key)
+        operation.record_number = first if first <= self._journal.loaded_until else 0
+        self._remove_unclaimed(key)
 
-    def _forget(self, key: str) -> None:
-        self._patches.pop(key, None)
+    def _remove_unclaimed(self, key: str) -> None:
+        self.unclaimed_patches.pop(key, None)
         self.unclaimed.pop(key, None)
 
     def retire_patch(self, name: str) -> None:
-        for key in [key for key, entry in self._patches.items() if entry.name == name]:
-            self._forget(key)
+        for key in [key for key, entry in self.unclaimed_patches.items() if entry.name == name]:
+            self._remove_unclaimed(key)
 
     def note_delivery(self, _operation: Operation, entry: JournalEntry, /) -> None:
-        self.delivered = max(self.delivered, entry.number)
+        self.last_delivered = max(self.last_delivered, entry.number)
 
 
 def identity_of(record: JournalEntry) -> str:

@@ -7,8 +7,8 @@ from kvstore.client.durations import InvalidOption
 from kvstore.common import codec
 from kvstore.common.task_rules import STATUS_BYTES_MAX
 from kvstore.tasks.workflows.branches import active
-from kvstore.tasks.workflows.deliveries import Want
-from kvstore.tasks.workflows.journal import Kind
+from kvstore.tasks.workflows.deliveries import EntryRequest
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited
 
@@ -28,9 +28,9 @@ async def set_status(value: object) -> None:
     async def write() -> None:
         await run.journal.write(run.entry(operation, Kind.VALUE, data=data), is_status=True)
 
-    previous_number = run.status  # of the entry that holds the status
-    entry = await run.receive(Want(operation, write))
-    run.status = max(previous_number, entry.number)
+    previous_number = run.status_number  # of the entry that holds the status
+    entry = await run.receive(EntryRequest(operation, write))
+    run.status_number = max(previous_number, entry.number)
 
 
 def is_replaying() -> bool:

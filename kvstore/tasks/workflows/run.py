@@ -2,10 +2,10 @@
 
 An *operation* is one call of a step, a child, a sleep or a wait. A *branch* is an asyncio task of the run.
 
-The function runs on an event loop of its own (loop.py). An operation *wants* an entry, and may have an *action* that
+The function runs on an event loop of its own (loop.py). An operation *requests* an entry, and may have an *action* that
 writes it. Whenever all branches are blocked, the run does the first of these that it can:
 
-1. It delivers the oldest entry that is wanted (deliveries.py).
+1. It delivers the oldest entry that is requested (deliveries.py).
 2. It starts the actions (actions.py). So a replay does not start a step that had lost a race.
 3. If no action is running either, it suspends.
 
@@ -28,11 +28,12 @@ from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.actions import ACTIONS_MAX, Actions
-from kvstore.tasks.workflows.branches import Branch, Branches, active, is_handling
+from kvstore.tasks.workflows.branches import Branch, Branches, active, is_handling_error
 from kvstore.tasks.workflows.causes import Causes
-from kvstore.tasks.workflows.deliveries import Deliveries, Want
+from kvstore.tasks.workflows.deliveries import Deliveries, EntryRequest
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
-from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
 
@@ -86,7 +87,7 @@ class Run(ABC):
         self.function = function  # the WorkflowFunction
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
         self.step_failures: dict[str, Failure] = {}  # by key: the tries of this attempt that await a retry
-        self.status = 0  # the number of the entry that holds the run's status, or 0
+        self.status_number = 0  # the number of the entry that holds the run's status, or 0
         self.closing_note = ""  # for the timeline, in the FAILED entry
         self.causes = Causes()
         self.loop = RunLoop(self, self._branches_type(self.refuse_io, journal.store.id))  # type: ignore[abstract]
@@ -100,6 +101,7 @@ class Run(ABC):
         self._error: BaseException | None = None  # why `stop` has ended the attempt
         self._origin_ms: int | None = None  # the log time at which the loop's time was 0
         self._busy_rounds = 0  # the calls of `run_ready` in a row after which the branches were not blocked
+        self._has_polled = False  # once BUSY_ROUNDS is reached, the run no longer waits for busy branches to block
         self._io_sites: set[str] = set()  # the lines whose I/O has had its warning
 
         self._set_up()
@@ -112,7 +114,7 @@ class Run(ABC):
 
     @property
     def is_replaying(self) -> bool:
-        return self.is_closed or self.journal.store.is_dry or self.replay.delivered <= self.journal.replayed
+        return self.is_closed or self.journal.store.is_dry or self.replay.last_delivered <= self.journal.acted_until
 
     # What a mode decides
 
@@ -152,11 +154,11 @@ class Run(ABC):
         """Called when a sleep without a name begins."""
         return
 
-    def _admit(self, _want: Want, /) -> None:
+    def _admit(self, _request: EntryRequest, /) -> None:
         """Called before an operation begins to wait for an entry."""
         return
 
-    def _must_pause(self, operation: Operation) -> bool:
+    def _must_yield_first(self, operation: Operation) -> bool:
         """Whether an operation must yield to the event loop once before it begins to wait."""
         # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
@@ -169,7 +171,7 @@ class Run(ABC):
 
     def key(self, *identity: object) -> str:
         """Return a key for something without entries: a digest of what identifies it, and a counter among equals."""
-        return self.replay.free_key(self.replay.identity(*identity))
+        return self.replay.allocate_key(self.replay.identity(*identity))
 
     def operation(self, kind: str, name: str, *identity: object, variant: int = 0) -> Operation:
         """Begin an operation.
@@ -190,29 +192,29 @@ class Run(ABC):
         """Make an entry of an operation."""
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch = operation.branch.id
-        entry.call = operation.call
+        entry.call = operation.call_hash
         if kind == Kind.STEP and self.is_cancelled:  # the run may end without a FAILED entry, by force
-            entry.compensated_from = self.journal.cancelling
+            entry.compensated_from = self.journal.cancelling_at
         return entry
 
-    async def receive(self, want: Want) -> JournalEntry:
+    async def receive(self, request: EntryRequest) -> JournalEntry:
         """Wait for an entry."""
-        operation = want.operation
-        if self._must_pause(operation):
+        operation = request.operation
+        if self._must_yield_first(operation):
             await asyncio.sleep(0)
             if self.is_closed:
                 raise asyncio.CancelledError
-        operation.is_handling = is_handling()
-        self._admit(want)
+        operation.is_handling_error = is_handling_error()
+        self._admit(request)
         if operation.kind == "step":
-            want.interrupt = self._interrupt
-        self.deliveries.add(want)
-        self._actions.add(want)
+            request.interrupt = self._interrupt
+        self.deliveries.add(request)
+        self._actions.add(request)
         try:
-            return await want
+            return await request
         finally:
-            self.deliveries.remove(want)
-            self._actions.remove(want)
+            self.deliveries.remove(request)
+            self._actions.remove(request)
 
     async def record(
         self,
@@ -223,31 +225,31 @@ class Run(ABC):
     ) -> JournalEntry:
         """Return the operation's next entry. If there is none, write one with the fields that `fields` returns then."""
         return await self.receive(
-            Want(operation, lambda: self.journal.write(self.entry(operation, kind, **fields())), **options)
+            EntryRequest(operation, lambda: self.journal.write(self.entry(operation, kind, **fields())), **options)
         )
 
     async def wait(self, operation: Operation, begun: JournalEntry, reason: str, signal: str = "") -> JournalEntry:
         """Wait for the signal, or until the `wait_ms` of the entry `begun` have passed."""
         if not begun.HasField("wait_ms"):  # the wait has no time limit
-            return await self.receive(Want(operation, signal=signal, reason=reason, is_wait=True))
+            return await self.receive(EntryRequest(operation, signal=signal, reason=reason, is_wait=True))
         start_ms = self.journal.timeout_start_ms(begun) if reason == "timeout" else begun.time_ms
         due_ms = start_ms + begun.wait_ms
         return await self.record(
             operation, Kind.TIMEOUT, fields=dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
         )
 
-    def _interrupt(self, want: Want) -> None:
+    def _interrupt(self, request: EntryRequest) -> None:
         """Cancel a step, and record that once it has ended, unless it has an entry by then.
 
         The entry fixes the order of events for later replays, and keeps the step from committing late.
         """
 
         async def record() -> None:
-            if not (want.done() or self.journal.undelivered[want.operation.key]):
+            if not (request.done() or self.journal.undelivered[request.operation.key]):
                 fields = {"state": CANCELLED, "error": "the step was interrupted", "wait_ms": 0}
-                await self.journal.write(self.entry(want.operation, Kind.RETRY, **fields))
+                await self.journal.write(self.entry(request.operation, Kind.RETRY, **fields))
 
-        self._actions.interrupt(want, record)
+        self._actions.interrupt(request, record)
 
     async def cancel_children(self, note: str = "") -> None:
         """Cancel the unfinished children, and then write the CANCELLING entry."""
@@ -282,7 +284,7 @@ class Run(ABC):
         async def sleep() -> None:
             begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
             ended = await self.wait(operation, begun, "timer" if is_sleep else "timeout")
-            if not operation.is_handling:
+            if not operation.is_handling_error:
                 operation.branch.last_timer = [begun.number, ended.number]
 
         return sleep()
@@ -315,7 +317,7 @@ class Run(ABC):
 
     def _offer(self, slot: str) -> None:
         self.deliveries.offer(slot)
-        if asyncio.current_task() not in self._actions.steps:  # a step is about to end, which wakes the run
+        if asyncio.current_task() not in self._actions.running_steps:  # a step is about to end, which wakes the run
             self._changed.set()
 
     def _action_ended(self, error: BaseException | None) -> None:
@@ -345,17 +347,17 @@ class Run(ABC):
             await self._deliver_all()
             if not self.is_finished:
                 self._start_actions()
-            if not (actions.steps or actions.writes):
+            if not (actions.running_steps or actions.running_writes):
                 if self.is_finished:
                     return None
-                if self._is_handing_over or not self._may_wake_itself:
+                if self._is_handing_over or not self._may_wake_without_entry:
                     return self._suspension()
             await self._wait()
 
     @property
-    def _may_wake_itself(self) -> bool:
+    def _may_wake_without_entry(self) -> bool:
         """Whether a branch may go on without an entry, because it polls or awaits a foreign thread."""
-        return self.loop.is_busy or bool(self.loop.branches.outside)
+        return self.loop.is_busy or bool(self.loop.branches.awaiting_foreign)
 
     @property
     def _is_handing_over(self) -> bool:
@@ -365,10 +367,10 @@ class Run(ABC):
     @property
     def is_finished(self) -> bool:
         """The function has ended, and the branches that it has left behind only wait."""
-        return self.root.done() and len(self.deliveries.wants) == self.deliveries.waits
+        return self.root.done() and len(self.deliveries.requests) == self.deliveries.wait_count
 
     async def _deliver_all(self) -> None:
-        """Let the branches run and deliver entries, until they are blocked and no entry is wanted."""
+        """Let the branches run and deliver entries, until they are blocked and no entry is requested."""
         for delivered in count(1):
             await self._run_branches()
             if not await self._deliver_next():
@@ -386,15 +388,17 @@ class Run(ABC):
             loop.run_ready()
             if self._error is not None:
                 raise self._error
-            if self._busy_rounds < BUSY_ROUNDS:  # a function that has polled once is not waited for again
+            if not self._has_polled:
                 self._busy_rounds = self._busy_rounds + 1 if loop.is_busy else 0
-            if 0 < self._busy_rounds < BUSY_ROUNDS:
+                self._has_polled = self._busy_rounds >= BUSY_ROUNDS
+            may_block_soon = self._busy_rounds > 0 and not self._has_polled
+            if may_block_soon:
                 await asyncio.sleep(0)
             elif loop.host_calls:
                 await loop.finish_host_call()
             else:
                 break
-        if self._may_wake_itself:
+        if self._may_wake_without_entry:
             self.is_repeatable = False
 
     def _deliver(self) -> None:
@@ -405,10 +409,10 @@ class Run(ABC):
         if self._origin_ms is not None:
             self.loop.seconds = max(self.loop.seconds, (entry.time_ms - self._origin_ms) / 1000)
 
-    def _may_start(self, want: Want) -> bool:
-        if not want.is_effect:
+    def _may_start(self, request: EntryRequest) -> bool:
+        if not request.is_effect:
             return True
-        if want.operation.is_handling and self._actions.interrupted:
+        if request.operation.is_handling_error and self._actions.interrupted:
             return False  # compensation must not overtake an interrupted step that is still running
         return not self.journal.store.is_stopping()
 
@@ -416,16 +420,17 @@ class Run(ABC):
         """Wait until something has changed, an action is due, or it is time to look for new entries."""
         if self.loop.is_busy:
             seconds = SPIN_SECONDS
-        elif self.deliveries.waits:
+        elif self.deliveries.wait_count:
             seconds = POLL_SECONDS
         else:
             seconds = CANCEL_POLLS * POLL_SECONDS
         if due_ms := self._actions.due_ms:
             seconds = min(seconds, (due_ms - self.journal.now_ms) / 1000)
-        if not await self._is_changed_within(max(seconds, 0.001)):
+        if not await self._wait_for_change(max(seconds, 0.001)):
             await self.journal.refresh()
 
-    async def _is_changed_within(self, seconds: float) -> bool:
+    async def _wait_for_change(self, seconds: float) -> bool:
+        """Wait until something wakes the run. Returns False if the time has run out first."""
         try:
             async with asyncio.timeout(seconds):
                 return await self._changed.wait()
@@ -434,10 +439,10 @@ class Run(ABC):
 
     def _suspension(self) -> Suspension:
         """Return what the run waits for. Raises `RunStopped` if nothing could ever wake it."""
-        suspension = partial(Suspension, seen=self.journal.seen, received_signals=self.journal.received_signals)
+        suspension = partial(Suspension, seen=self.journal.last_number, received_signals=self.journal.received_signals)
         if self._is_handing_over:
             return suspension(until_ms=DUE_AT_ONCE_MS, reason="another worker")
-        if not self.deliveries.wants:
+        if not self.deliveries.requests:
             lines = sorted({branch.blocked_line() for branch in self.loop.branches.live})
             problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
             raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
@@ -447,10 +452,10 @@ class Run(ABC):
     async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self.is_closed = True
-        running = [task for task in (*self._actions.steps, *self._actions.writes) if task.cancel()]
-        for want in self.deliveries.wants:
-            want.interrupt = None
-            want.cancel()
+        running = [task for task in (*self._actions.running_steps, *self._actions.running_writes) if task.cancel()]
+        for request in self.deliveries.requests:
+            request.interrupt = None
+            request.cancel()
 
         may_take_time = running or self.loop.branches.live
         time_limit = asyncio.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
@@ -476,6 +481,6 @@ class Run(ABC):
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""
-        if not (self.loop.branches.live or self._actions.steps or self._actions.writes):
+        if not (self.loop.branches.live or self._actions.running_steps or self._actions.running_writes):
             self.loop.branches.root = None
             del self.journal, self.replay, self.loop, self.deliveries, self.root, self._actions

@@ -24,11 +24,11 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.causes import ReturnedStep
-from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.deliveries import EntryRequest
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited, call_in_thread
@@ -147,7 +147,7 @@ def _signature(name: str, function: Any) -> Signature:
     return cached[is_bound]
 
 
-def decoded(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
+def decode_or_stop(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
     """Decode a recorded result. If it no longer fits its annotation, fail the run without running compensation."""
     try:
         return decode(data)
@@ -180,24 +180,26 @@ class _Step:
         run = self.run
         operation = self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
-        entry = await run.receive(Want(operation, partial(self._try, number=1)))
+        entry = await run.receive(EntryRequest(operation, partial(self._try, number=1)))
         while entry.kind == Kind.RETRY:
             due_ms = 0  # at once
             if entry.state != CANCELLED:  # an interruption is no failed try
                 failures.append(entry.number)
                 due_ms = entry.time_ms + entry.wait_ms
             action = partial(self._try, len(failures) + 1)
-            entry = await run.receive(Want(operation, action, due_ms=due_ms, reason=f"retry of {operation.name}"))
+            entry = await run.receive(
+                EntryRequest(operation, action, due_ms=due_ms, reason=f"retry of {operation.name}")
+            )
 
         if entry.error:
             raise run.causes.add(load_error(entry), [*failures, entry.number])
-        run.causes.steps.append(ReturnedStep(entry.number, operation.is_handling, operation.branch is run.root))
+        run.causes.steps.append(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is run.root))
 
         unknown = run.unknown_result(entry)
         if unknown is not None:  # a dry run has not called the function
             return None if self.signature.returns_none else unknown
-        result = decoded(run, self.signature.decode_result, entry.data)
-        if operation.record and self.signature.contradicts(result):
+        result = decode_or_stop(run, self.signature.decode_result, entry.data)
+        if operation.record_number and self.signature.contradicts(result):
             text = "a step's recorded result does not have its return type"
             log_once(log, text, step=operation.name, recorded=type(result).__name__)
         return result

@@ -13,7 +13,7 @@ from kvstore.client.logs import Logger
 from kvstore.tasks.change import current
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
-from kvstore.tasks.workflows.branches import in_handler, is_handling
+from kvstore.tasks.workflows.branches import in_handler, is_handling_error
 from kvstore.tasks.workflows.run import current_run, in_workflow
 
 P = ParamSpec("P")
@@ -28,7 +28,7 @@ _Operation: TypeAlias = Callable[[], Awaitable[Any]]
 _Result: TypeAlias = tuple[Any, BaseException | None]  # a future cannot carry every exception, so results are pairs
 
 # In the thread of a workflow: the function that has the event loop run an operation.
-_caller: ContextVar[Callable[[_Operation], Any] | None] = ContextVar("kvstore workflow thread", default=None)
+_hand_over: ContextVar[Callable[[_Operation], Any] | None] = ContextVar("kvstore workflow thread", default=None)
 
 
 @cache
@@ -37,7 +37,7 @@ def _threads(_process: int) -> Threads:
     return Threads(is_daemon=True)  # a step that hangs must not keep a stopped worker from exiting
 
 
-def _unpack(result: _Result) -> Any:
+def _value_or_raise(result: _Result) -> Any:
     value, error = result
     if error is not None:
         raise error
@@ -76,7 +76,7 @@ async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool
         if must_wait():
             await _await_interrupted(results)
         raise
-    return cast(R, _unpack(result))
+    return cast(R, _value_or_raise(result))
 
 
 async def _await_interrupted(results: "asyncio.Queue[_Result]") -> None:
@@ -114,14 +114,14 @@ async def run_branch(function: Callable[[], R]) -> R:
         """In the thread: hand an operation over, and block until it has an outcome."""
         note_call()
         future: Future[_Result] = Future()
-        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), future)
-        return _unpack(future.result())
+        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling_error()), future)
+        return _value_or_raise(future.result())
 
     def main() -> R:
-        _caller.set(call)
+        _hand_over.set(call)
         return function()
 
-    async def turn(resume: Callable[[], object]) -> Any:
+    async def run_until_next_message(resume: Callable[[], object]) -> Any:
         resume()
         return await inbox.get()
 
@@ -132,11 +132,11 @@ async def run_branch(function: Callable[[], R]) -> R:
     resume: Callable[[], object] = partial(_start, main, finish, copy_context())
     try:
         while True:
-            item, reply = await loop.on_host(partial(turn, resume))
+            operation_or_result, reply = await loop.on_host(partial(run_until_next_message, resume))
             if reply is None:  # the function has ended
-                return cast(R, _unpack(item))
+                return cast(R, _value_or_raise(operation_or_result))
             try:
-                value = await item()
+                value = await operation_or_result()
                 resume = partial(reply.set_result, (value, None))
             except BaseException as error:
                 resume = partial(reply.set_result, (None, error))
@@ -152,11 +152,11 @@ def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
 
     @wraps(operation)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        caller = _caller.get()
-        if caller is None:
+        hand_over = _hand_over.get()
+        if hand_over is None:
             current_run()  # outside a workflow, this raises the better error
             raise TypeError("this call would block; in a coroutine, use kvstore.tasks.workflows, and await it")
-        return cast(R, caller(partial(operation, *args, **kwargs)))
+        return cast(R, hand_over(partial(operation, *args, **kwargs)))
 
     return call
 
@@ -166,7 +166,7 @@ def awaited(operation: F) -> F:
 
     @wraps(operation)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if _caller.get() is not None:
+        if _hand_over.get() is not None:
             raise TypeError("in a workflow that is not a coroutine function, use kvstore.tasks.workflows.sync")
         if in_workflow():
             return operation(*args, **kwargs)

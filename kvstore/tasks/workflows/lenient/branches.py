@@ -18,18 +18,18 @@ class LenientBranch(Branch):
     branches: "LenientBranches"
     depth = 0  # the number of its ancestors
     site = Site()  # where it was started
-    position = 0  # in a replay: the number of the first journal entry of its last operation
+    last_record = 0  # in a replay: the number of the first journal entry of its last operation
     has_seen_cancel = False  # `Cancelled` was raised in it
-    is_persisting = False  # it has come back to its work after that
+    has_resumed_work = False  # it has come back to its work after that
     late_parent: "LenientBranch | None" = None  # its parent, if it was started after the cancellation began
 
     def _inherit(self, parent: Branch) -> None:
         assert isinstance(parent, LenientBranch)
         self.depth = parent.depth + 1
         self.site = parent.calling_site()
-        self.position = parent.position
+        self.last_record = parent.last_record
         self.has_seen_cancel = parent.has_seen_cancel
-        self.is_persisting = parent.is_persisting
+        self.has_resumed_work = parent.has_resumed_work
         if self.branches.is_cancelled:
             self.late_parent = parent
 
@@ -65,7 +65,7 @@ class LenientBranch(Branch):
     def throw(self, error: Exception) -> None:
         """Raise an exception where the branch is blocked."""
         if self.awaited is None or self.awaited.done():
-            self._watched.to_throw = error  # the branch is about to resume, and gets the error then
+            self._proxy.to_throw = error  # the branch is about to resume, and gets the error then
         else:
             self.awaited.set_exception(error)
 

@@ -72,30 +72,40 @@ def _line_number(instruction: dis.Instruction) -> int:
 def _handlers(code: CodeType) -> list[frozenset[int]]:
     """Return the lines of each `except` and `finally` block.
 
-    A `finally` block is compiled several times, and one of the copies is an exception handler. A handler begins with
-    PUSH_EXC_INFO, and any exception in it comes to the same target, which restores the earlier exception.
+    Bytecode has no blocks, only a table that says where an exception in each instruction jumps to:
+
+        try:
+            work()    # jumps to the *start* of the handler, a PUSH_EXC_INFO instruction
+        except Exception:
+            undo()    # jumps to the *exit* of the handler, which restores the earlier exception
+
+    So a call is in a handler if its exception comes to the handler's exit without passing the handler's start.
+    A `finally` block is compiled several times, and one of the copies is such a handler.
     """
     instructions = list(dis.get_instructions(code))
     table = cast(Any, dis.Bytecode(code)).exception_entries
-    # By the offset of an instruction: where an exception in it jumps to.
-    targets = {offset: row.target for row in table for offset in range(row.start, row.end)}
-
-    blocks: dict[int, set[int]] = {}  # the lines of each handler, by its target
-    starts: set[int] = set()  # the offset at which each handler begins
-    for first, second in pairwise(instructions):
-        if first.opname == "PUSH_EXC_INFO" and second.opname != "WITH_EXCEPT_START":  # not the exit of a `with`
-            blocks[targets[first.offset]] = set()
-            starts.add(first.offset)
+    jumps = {offset: row.target for row in table for offset in range(row.start, row.end)}
+    exit_by_start = {start: jumps[start] for start in _handler_starts(instructions)}
+    lines_by_exit: dict[int, set[int]] = {offset: set() for offset in exit_by_start.values()}
 
     # Follow an exception outwards from each call, through all blocks that enclose the call.
     for instruction in instructions:
         if instruction.opname not in _CALLS:
             continue
-        target = targets.get(instruction.offset)
+        target = jumps.get(instruction.offset)
         while target is not None:
-            if target in starts:  # the instruction is in the `try` block of this handler
-                target = targets[target]
-            elif target in blocks:
-                blocks[target].add(_line_number(instruction))
-            target = targets.get(target)
-    return [frozenset(lines) for lines in blocks.values()]
+            if target in exit_by_start:  # the call is in the `try` block, so skip this handler
+                target = exit_by_start[target]
+            elif target in lines_by_exit:
+                lines_by_exit[target].add(_line_number(instruction))
+            target = jumps.get(target)
+    return [frozenset(lines) for lines in lines_by_exit.values()]
+
+
+def _handler_starts(instructions: list[dis.Instruction]) -> list[int]:
+    """Return the offsets at which exception handlers begin, except for those that call the `__exit__` of a `with`."""
+    return [
+        instruction.offset
+        for instruction, following in pairwise(instructions)
+        if instruction.opname == "PUSH_EXC_INFO" and following.opname != "WITH_EXCEPT_START"
+    ]

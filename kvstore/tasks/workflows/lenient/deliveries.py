@@ -1,8 +1,11 @@
-"""Deliveries to the operations that new code has moved or inserted.
+"""Delivers journal entries to the operations that new code has moved or inserted.
 
-A *want* is an operation's request for a journal entry. An operation that has found no record of its own call is
-*unmatched*. If new code has moved it, it *adopts* the record of an equal call, and is that record's *heir*. If new code
-has inserted it into the past, it has a *place*: the number of the entry before which its own entries are delivered.
+Moved: a replay looks up a call's record by the call's branch, which is its asyncio task. If new code turns
+`await a(); await b()` into `gather(a(), b())`, both calls are in new branches and find no record. When the turn of an
+unclaimed record comes, a waiting call with the same identity (kind, name and arguments) therefore *adopts* it.
+
+Inserted: the entries of a call that new code has added to the past are *backdated*. They are written at the end of the
+journal, but are delivered just before the entry to which they are backdated.
 """
 
 from collections import defaultdict
@@ -11,14 +14,14 @@ from typing import Final, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import Deliveries, Want, discard
+from kvstore.tasks.workflows.deliveries import Deliveries, EntryRequest, discard
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
-from kvstore.tasks.workflows.lenient.operations import operation_of, place_of
+from kvstore.tasks.workflows.lenient.operations import backdating_of, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.replay import identity_of
 
-PLACE_LEAD: Final = 0.5  # an entry with the place N has the rank N - 0.5, and so is delivered just before entry N
+BACKDATED_LEAD: Final = 0.5  # an entry that is backdated to N has the rank N - 0.5, and so precedes entry N
 
 
 @final
@@ -28,135 +31,140 @@ class LenientDeliveries(Deliveries):
     def __init__(self, journal: Journal, replay: LenientReplay, branches: LenientBranches) -> None:
         super().__init__(journal, replay)
         self._branches = branches
-        self.compensations: set[Want] = set()  # a cancellation waits for them before it reaches further branches
-        self._unmatched: dict[str, dict[Want, None]] = defaultdict(dict)  # by identity: those without a record
+        self.compensations: set[EntryRequest] = set()  # a cancellation spreads only after these have ended
+        self._without_entry: dict[str, dict[EntryRequest, None]] = defaultdict(dict)  # by identity
 
-    def add(self, want: Want) -> None:
-        operation = operation_of(want)
-        self._replay.dropped.pop(operation, None)
-        if not operation.is_matched and self._replay.unclaimed:
-            self._unmatched[operation.identity][want] = None
-        may_compensate = operation.is_handling or not want.is_wait
+    def add(self, request: EntryRequest) -> None:
+        operation = operation_of(request)
+        self._replay.just_cancelled.pop(operation, None)
+        if not operation.has_entry and self._replay.unclaimed:
+            self._without_entry[operation.identity][request] = None
+        may_compensate = operation.is_handling_error or not request.is_wait
         if self._branches.is_cancelled and may_compensate:
-            self.compensations.add(want)
-        super().add(want)
+            self.compensations.add(request)
+        super().add(request)
 
-    def remove(self, want: Want) -> None:
-        if want.cancelled():
-            self._replay.dropped[operation_of(want)] = None
-        self.compensations.discard(want)
-        discard(self._unmatched, want.operation.identity, want)
-        super().remove(want)
+    def remove(self, request: EntryRequest) -> None:
+        if request.cancelled():
+            self._replay.just_cancelled[operation_of(request)] = None
+        self.compensations.discard(request)
+        discard(self._without_entry, request.operation.identity, request)
+        super().remove(request)
 
     @property
-    def has_unmatched(self) -> bool:
-        return bool(self._unmatched)
+    def has_requests_without_entry(self) -> bool:
+        return bool(self._without_entry)
 
-    def unmatched(self) -> list[Want]:
-        """Return the wants that might still adopt a record."""
-        return [want for wants in self._unmatched.values() for want in wants if _is_unstarted(want)]
+    def adoption_candidates(self) -> list[EntryRequest]:
+        """Return the requests that might still adopt a record."""
+        return [request for requests in self._without_entry.values() for request in requests if _is_unstarted(request)]
 
     def _rank(self, entry: JournalEntry) -> float:
-        place = place_of(entry)
-        return place - PLACE_LEAD if place else entry.number
+        backdated_to = backdating_of(entry)
+        return backdated_to - BACKDATED_LEAD if backdated_to else entry.number
 
     @property
-    def limit(self) -> float:
+    def adoption_limit(self) -> float:
         """The entry after which no record is adopted for now.
 
         An operation that the cancellation has kept from starting must not take a record of the compensation.
         """
         if self._branches.is_cancelled:
             return inf
-        return self._journal.cancelling or inf
+        return self._journal.cancelling_at or inf
 
-    def oldest(self, closed_from: float) -> float:
-        """Let unmatched operations adopt the records whose turn has come. Then return the rank of the next entry."""
+    def select_next(self, events_blocked_from: float) -> float:
+        """Let waiting operations adopt the records whose turn has come. Then return the rank of the next entry."""
         while True:
-            rank = super().oldest(closed_from)
-            if not self._unmatched:
+            rank = super().select_next(events_blocked_from)
+            if not self._without_entry:
                 return rank
-            has_adopted = self._adopt_equal(min(rank, self.limit))
+            has_adopted = self._adopt_equal(min(rank, self.adoption_limit))
             if not has_adopted:
                 return rank
 
-    def promote(self, closed_from: float) -> bool:
-        """Deliver a signal or the end of a child to an inserted operation, ahead of its turn."""
-        events: dict[Want, JournalEntry] = {}
-        for want in self.wants:
-            event = self._next_event(want)
-            if event is not None and event.number < closed_from:
-                events[want] = event
+    def deliver_event_early(self, events_blocked_from: float) -> bool:
+        """Deliver a signal or a child's end to a backdated operation, ahead of its turn. Returns whether it did."""
+        events: dict[EntryRequest, JournalEntry] = {}
+        for request in self.requests:
+            event = self._next_event(request)
+            if event is not None and event.number < events_blocked_from:
+                events[request] = event
         if not events:
             return False
 
-        receiver = min(events, key=lambda want: events[want].number)
-        self._replay.promoted = events[receiver]
+        receiver = min(events, key=lambda request: events[request].number)
+        self._replay.early_event = events[receiver]
         self._deliver_from(_event_slot(receiver), receiver)
         return True
 
-    def _next_event(self, want: Want) -> JournalEntry | None:
-        """Return the signal or the end of a child that is there for an inserted operation."""
-        entries = self._journal.undelivered.get(_event_slot(want))
-        if not entries or not self._replay.is_placed(operation_of(want)):
+    def _next_event(self, request: EntryRequest) -> JournalEntry | None:
+        """Return the signal or the end of a child that is there for a backdated operation."""
+        entries = self._journal.undelivered.get(_event_slot(request))
+        if not entries or not self._replay.is_backdated_here(operation_of(request)):
             return None
         entry = entries[0]
-        if is_record(entry) or not want.accepts(entry):
+        if is_record(entry) or not request.accepts(entry):
             return None
         return entry
 
-    def adopt(self, want: Want, key: str) -> None:
+    def adopt(self, request: EntryRequest, key: str) -> None:
         """Let a waiting operation claim a record that another call has made."""
-        self.remove(want)
-        self._replay.claim(want.operation, key)
-        operation_of(want).place = 0  # it has a record, so it is not inserted after all
-        self.add(want)
+        self.remove(request)
+        self._replay.claim(request.operation, key)
+        operation_of(request).backdated_to = 0  # it has a record, so it is not inserted after all
+        self.add(request)
 
     def _adopt_equal(self, before: float) -> bool:
         """Give a record whose turn has come to an equal operation, since new code may have changed the branches."""
-        position = self._replay.position
-        has_skipped = False  # whether a record from the replay's position on has found no heir
+        last_record = self._replay.last_record
+        has_skipped = False  # whether a record from `last_record` on has found no adopter
         for key, record in self._replay.unclaimed.items():
             if record.number > before:
                 break
-            is_next = record.number > position and not has_skipped
-            want = self._heir(record, is_next=is_next)
-            if want is not None:
-                self.adopt(want, key)
+            is_next = record.number > last_record and not has_skipped
+            request = self._choose_adopter(record, is_next=is_next)
+            if request is not None:
+                self.adopt(request, key)
                 return True
-            if record.number >= position:
+            if record.number >= last_record:
                 has_skipped = True
         return False
 
-    def _heir(self, record: JournalEntry, *, is_next: bool) -> Want | None:
-        """Return the want that adopts the record, preferably one of the record's own branch.
+    def _choose_adopter(self, record: JournalEntry, *, is_next: bool) -> EntryRequest | None:
+        """Return the request that adopts the record, preferably a request from the record's own branch.
 
-        A timer with another duration adopts only the very next record, and none of another live branch.
+        All sleeps of asyncio share one identity, and so do all its timeouts. So an exact match also needs the same
+        duration. A timer that only has the same line, like `asyncio.sleep(random())`, is a weaker match. It adopts only
+        the very next record, and never the record of another branch that is still running.
+
+        is_next: no other unclaimed record lies between the replay and this record.
         """
-        equal = []
-        similar = []  # from the same line, but with another duration
-        for want in filter(_is_unstarted, self._unmatched.get(identity_of(record), ())):
-            operation = operation_of(want)
-            has_same_duration = operation.kind != "timer" or 0 < operation.wait_ms == record.wait_ms
-            if has_same_duration and not operation.precedes(record):
-                equal.append(want)
+        exact_matches = []
+        line_matches = []
+        for request in filter(_is_unstarted, self._without_entry.get(identity_of(record), ())):
+            operation = operation_of(request)
+            has_same_duration = operation.is_unnamed_sleep and operation.wait_ms == record.wait_ms
+            is_exact = operation.kind != "timer" or has_same_duration
+            if is_exact and not operation.is_earlier_round_of(record):
+                exact_matches.append(request)
             elif is_next and operation.has_line_of(record):
-                similar.append(want)
+                line_matches.append(request)
 
-        for want in (*equal, *similar):
-            if want.operation.branch.id == record.branch:
-                return want
-        if equal:
-            return equal[0]
-        if similar and record.branch not in self._branches.live_ids:
-            return similar[0]
+        for request in (*exact_matches, *line_matches):
+            if request.operation.branch.id == record.branch:
+                return request
+        if exact_matches:
+            return exact_matches[0]
+        if line_matches and record.branch not in self._branches.live_ids:
+            return line_matches[0]
         return None
 
 
-def _event_slot(want: Want) -> str:
-    """Return the slot of the want's signal, or else its own slot, in which the end of a child arrives."""
-    return want.slots[-1]
+def _event_slot(request: EntryRequest) -> str:
+    """Return the slot of the request's signal, or else its own slot, in which the end of a child arrives."""
+    return request.slots[-1]
 
 
-def _is_unstarted(want: Want) -> bool:
-    return want.task is None and not want.done()
+def _is_unstarted(request: EntryRequest) -> bool:
+    return request.task is None and not request.done()

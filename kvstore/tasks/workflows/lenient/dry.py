@@ -3,6 +3,10 @@
 An operation without a record gets an entry that exists only in memory. The result of such a step is unknown, so the dry
 run ends undecided when the function uses it. A second dry run then guesses that the step is a recorded one under a new
 name or with new arguments. If the rest of the journal fits that guess, the step would repeat an effect.
+
+For example, the journal has `charge(7)` and `ship("receipt-1")`, and new code calls `ship(bill(7))`. The first dry run
+cannot know what `bill` returns. The second gives it the result of `charge`. The function then claims the record of
+`ship`, and never calls `charge`. So `bill` is taken for `charge` under a new name, and must not run.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -10,14 +14,16 @@ from typing import Final, NamedTuple, NoReturn, Protocol, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.errors import UNDECIDED
-from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
-from kvstore.tasks.workflows.lenient.replay import LenientReplay, astray
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
+from kvstore.tasks.workflows.lenient.verdicts import astray
 from kvstore.tasks.workflows.replay import identity_of
 from kvstore.tasks.workflows.run import Run
 
-_USES: Final = (  # the special methods of an unknown result
+_SPECIAL_METHODS: Final = (  # the special methods of an unknown result
     "getattr getitem call format str repr bool eq ne lt le gt ge hash len iter contains int float index neg abs round "
     "add sub mul truediv floordiv mod radd rsub rmul rtruediv rfloordiv rmod"
 )
@@ -40,7 +46,7 @@ class Unknown:
         return Unknown
 
 
-for _name in _USES.split():
+for _name in _SPECIAL_METHODS.split():
     setattr(Unknown, f"__{_name}__", Unknown._use)
 
 
@@ -52,7 +58,7 @@ class Guesses:
         self.verdicts: dict[str, Failure] = {}  # by the identity of the record: the verdict if the guess is right
         self.is_refuted = False  # the function has come to the step of such a record after all
         self._replay = replay
-        replay.guess = self._guess
+        replay.guess_key = self._guess
 
     def _guess(self, operation: LenientOperation) -> str | None:
         """Return the key of the record that the operation may replace, or None. Notes the guess, or its refutation."""
@@ -73,12 +79,12 @@ class Guesses:
     def _is_new_effect(self, operation: LenientOperation) -> bool:
         if not operation.has_effect or self._replay.was_in_progress(operation):
             return False
-        return not any(key.startswith(operation.identity) for key in self._replay.effects)
+        return not any(key.startswith(operation.identity) for key in self._replay.unclaimed_effects)
 
     def _next_record(self, operation: LenientOperation) -> JournalEntry | None:
         """Return the next unclaimed record of a step or a child, preferably from the operation's branch."""
-        records = self._replay.effects.values()
-        ahead = [record for record in records if record.number > self._replay.position and not record.is_inserted]
+        records = self._replay.unclaimed_effects.values()
+        ahead = [record for record in records if record.number > self._replay.last_record and not record.is_inserted]
         for record in ahead:
             if record.branch == operation.branch.id:
                 return record
@@ -99,11 +105,11 @@ class DryRun(Protocol):
     async def play(self) -> Finding: ...
 
 
-async def find_out(start: Callable[[], Awaitable[DryRun]]) -> Finding:
+async def evaluate_code(start: Callable[[], Awaitable[DryRun]]) -> Finding:
     """Do a dry run, and a second one with guesses if that is undecided. `start` returns a new run on a `DryStore`."""
     run = await start()
     finding = await run.play()
-    if run.replay.reversal is not None:  # a guess about the added steps cannot refute that
+    if run.replay.reversed_race is not None:  # a guess about the added steps cannot refute that
         return finding
     if finding.is_complete or not finding.added:
         return finding
@@ -117,6 +123,6 @@ async def find_out(start: Callable[[], Awaitable[DryRun]]) -> Finding:
     await run.play()
     if guesses.is_refuted:
         return finding._replace(failure=None)
-    if guesses.verdicts and run.replay.is_exhausted:  # the rest of the journal fits the guesses
+    if guesses.verdicts and run.replay.is_past_all_records:  # the rest of the journal fits the guesses
         return finding._replace(failure=next(iter(guesses.verdicts.values())))
     return finding

@@ -1,37 +1,46 @@
-"""Makes what new code inserts into the past of a run take no time there.
+"""Pauses a replay while it runs a call that new code has inserted into the past of a run.
 
-An *operation* is a call such as a step or a sleep. In a replay it *claims* its *record*, the first journal entry that
-an earlier attempt wrote for it. `replay.passed` is the number of the newest entry that the replay has delivered.
+Suppose that `charge` has won a race against a timeout, and that new code calls `audit` before it:
 
-An inserted operation gets a *place*: its entries count as if they came just before the entry with that number. Until
-it has ended, it *holds* the replay: no later entry is delivered, and nothing else starts. Its entries are stamped with
-the place, so later replays have the same order.
+    1  SLEEP      the timeout begins
+    2  STEP       charge
+    3  TIMEOUT    the timeout fires, during a later call
+    4  STEP       audit, which this attempt writes
 
-An operation is inserted if the stamps show that it is new (stamps.py), or if the replay is *stuck* behind it: it
-would pass a record that it claims only later, as a dry run (the *probe*) has shown.
+If the replay went on while `audit` runs, it would deliver entry 3 before entry 2, and the timeout would win. So `audit`
+is *backdated* to 2: its entries count as if they came just before entry 2, in this replay and in all later ones. Until
+it has ended, the replay *pauses*: no later entry is delivered, and nothing else starts.
+
+The run backdates a call at once if the journal proves that it is new (stamps.py). This module handles the other case,
+in which the replay is *stuck* at a record: the next delivery would skip that record, although the function may still
+claim it, by making the recorded call. `replay.cursor` is the number of the newest delivered entry.
 """
 
 from math import inf
 from typing import NamedTuple, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.deliveries import EntryRequest
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of, place_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, backdating_of, names_its_branch, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
 class Probe(NamedTuple):
-    """The result of a dry run that has treated each operation without a record as inserted."""
+    """The result of a dry run in which the calls without a record end at once. `Probe()` has claimed every record."""
 
-    missed: frozenset[str] = frozenset()  # the keys of the records that it has not claimed
-    reach: float = inf  # it cannot tell whether the function claims the records after this entry
-    taken_at: int = 0  # the newest entry at that time
+    unclaimed_keys: frozenset[str] = frozenset()
+    certain_until: float = inf  # if the dry run had to give up: the last entry that it had delivered
+    taken_at: int = 0  # the journal's newest entry at the time of the dry run
 
-    def is_removed(self, record: JournalEntry) -> bool:
-        """Whether the code certainly no longer makes the record's call."""
-        return record.key in self.missed and record.number <= self.reach
+    def has_claimed(self, record: JournalEntry) -> bool:
+        """Whether the code certainly still makes the record's call."""
+        return record.key not in self.unclaimed_keys
+
+    def is_call_deleted(self, record: JournalEntry) -> bool:
+        """Whether the code certainly no longer makes the record's call. After `certain_until`, that is unknown."""
+        return record.key in self.unclaimed_keys and record.number <= self.certain_until
 
 
 @final
@@ -41,139 +50,143 @@ class Insertions:
         self._replay = replay
         self._deliveries = deliveries
         self.probe: Probe | None = None
-        self._is_holding = False
+        self._is_paused = False
 
-    def is_passing_record(self, before: float) -> bool:
-        """Whether an unclaimed record precedes the entry `before`, and a new or inserted operation may lead to it."""
-        if not self._deliveries.has_unmatched and not self._has_insertion_here:
+    def would_skip_record(self, before: float) -> bool:
+        """Whether an unclaimed record precedes the entry `before`, and a new or backdated operation may lead to it."""
+        if not self._deliveries.has_requests_without_entry and not self._has_backdated_here:
             return False
-        return self._replay.next_unclaimed(self._replay.passed) < before
+        return self._replay.next_unclaimed(self._replay.cursor) < before
 
     @property
-    def _has_insertion_here(self) -> bool:
-        return self._replay.last_place > self._replay.passed
+    def _has_backdated_here(self) -> bool:
+        return self._replay.last_backdated_to > self._replay.cursor
 
     def _waiting(self) -> list[LenientOperation]:
-        return [operation_of(want) for want in self._deliveries.wants]
+        return [operation_of(request) for request in self._deliveries.requests]
 
     def is_outdated(self, probe: Probe) -> bool:
         """Whether a new probe could tell more than this one."""
-        if self._journal.store.is_dry or probe.taken_at >= self._journal.seen:
+        if self._journal.store.is_dry or probe.taken_at >= self._journal.last_number:
             return False
-        if probe.reach > self._replay.passed:
+        if probe.certain_until > self._replay.cursor:
             return False
-        # Steps are inserted even without a probe's evidence, so only a wait is worth another probe.
-        return any(operation_of(want).may_wait for want in self._deliveries.unmatched())
+        # Steps are backdated even without a probe's evidence, so only a wait is worth another probe.
+        return any(operation_of(request).is_blocking for request in self._deliveries.adoption_candidates())
 
-    def _is_reachable(self, record: JournalEntry) -> bool:
+    def _will_be_claimed(self, record: JournalEntry) -> bool:
         """Whether the function is known to claim this record once the added operations have ended."""
-        return self.probe is not None and record.key not in self.probe.missed
+        return self.probe is not None and self.probe.has_claimed(record)
 
-    def ended_behind_wait(self) -> JournalEntry | None:
-        """Return the record of a call that has ended, but from which an added wait keeps the function."""
-        place = self._place_of_added_wait()
+    def ended_after_added_wait(self) -> JournalEntry | None:
+        """Return the record of a call that has ended, but from which an added wait keeps the function.
+
+        An example is a recorded `charge`, before which new code waits for an approval that has not arrived.
+        """
+        first_after_wait = self._first_number_after_added_wait()
         for record in self._replay.unclaimed.values():
-            is_behind = record.number >= place or self._is_reachable(record)
-            if is_behind and self._replay.recorded_end(record.key) is not None:
+            is_after_wait = record.number >= first_after_wait or self._will_be_claimed(record)
+            if is_after_wait and self._replay.recorded_end(record.key) is not None:
                 return record
         return None
 
-    def _place_of_added_wait(self) -> float:
+    def _first_number_after_added_wait(self) -> float:
         """Return the first entry that lies behind an added wait, or infinity."""
-        waits = [operation for operation in self._waiting() if operation.may_wait]
-        place = min([wait.place for wait in waits if wait.place], default=inf)
+        waits = [operation for operation in self._waiting() if operation.is_blocking]
+        first_after_wait = min([wait.backdated_to for wait in waits if wait.backdated_to], default=inf)
         if self.probe is None:
-            return place
+            return first_after_wait
 
         # A probe does not get past a wait that has begun, nor past a new one whose result the function uses.
-        has_new_wait = any(wait.is_inserted and not wait.record for wait in waits)
+        has_new_wait = any(wait.is_inserted and not wait.has_record for wait in waits)
         if has_new_wait:
-            return min(place, self.probe.reach + 1)
-        return place
+            return min(first_after_wait, self.probe.certain_until + 1)
+        return first_after_wait
 
-    def missed_record(self, before: float) -> JournalEntry | None:
-        """Return the record at which the replay is stuck, or may be if there is no probe yet."""
-        probe = self.probe or Probe()  # an empty probe takes no record for removed
+    def stuck_at(self, before: float) -> JournalEntry | None:
+        """Return the first record between the cursor and the entry `before` that the function may still claim."""
+        probe = self.probe or Probe()
         for record in self._replay.unclaimed.values():
             if record.number >= before:
                 break
-            if record.number <= self._replay.passed:
+            if record.number <= self._replay.cursor:
                 continue
-            if _is_in_order(record) and not probe.is_removed(record):
+            if _is_in_order(record) and not probe.is_call_deleted(record):
                 return record
         return None
 
-    def update_hold(self, missed: JournalEntry | None) -> bool:
-        """Decide whether the replay waits for an inserted operation. Return that, and remember it for `may_start`.
+    def update_pause(self, stuck_at: JournalEntry | None) -> bool:
+        """Decide whether the replay waits for a backdated operation. Return that, and remember it for `may_start`.
 
-        missed: the record at which the replay is stuck, or None. The operations that block it are inserted first.
+        stuck_at: the record at which the replay is stuck, or None. The operations that block it are backdated first.
         """
         replay = self._replay
-        self._is_holding = False
-        if missed is None and not self._has_insertion_here:
+        self._is_paused = False
+        if stuck_at is None and not self._has_backdated_here:
             return False
 
-        if missed is not None:
-            self._insert_suspects(missed)
-        self._is_holding = any(self._may_hold(operation, missed) for operation in self._placed())
-        if self._is_holding:
+        if stuck_at is not None:
+            self._backdate_blockers(stuck_at)
+        self._is_paused = any(self._may_pause_for(operation, stuck_at) for operation in self._backdated_here())
+        if self._is_paused:
             for operation in self._waiting():
                 if self._is_added_timeout(operation):  # it limits the added operation
-                    replay.give_place(operation)
-        return self._is_holding
+                    replay.backdate(operation)
+        return self._is_paused
 
-    def may_start(self, want: Want) -> bool:
-        return not self._is_holding or self._replay.is_placed(operation_of(want))
+    def may_start(self, request: EntryRequest) -> bool:
+        return not self._is_paused or self._replay.is_backdated_here(operation_of(request))
 
-    def _placed(self) -> list[LenientOperation]:
-        """Return the waiting operations that are inserted at the replay's current point."""
-        return [operation for operation in self._waiting() if self._replay.is_placed(operation)]
+    def _backdated_here(self) -> list[LenientOperation]:
+        """Return the waiting operations that are backdated at the replay's current point."""
+        return [operation for operation in self._waiting() if self._replay.is_backdated_here(operation)]
 
-    def _insert_suspects(self, missed: JournalEntry) -> None:
-        if any(operation.has_effect for operation in self._placed()):
+    def _backdate_blockers(self, stuck_at: JournalEntry) -> None:
+        if any(operation.has_effect for operation in self._backdated_here()):
             return  # the function may come to the record when that step has ended
-        for operation in self._suspects(missed):
-            self._replay.give_place(operation)
+        for operation in self._blockers(stuck_at):
+            self._replay.backdate(operation)
 
-    def _suspects(self, missed: JournalEntry) -> list[LenientOperation]:
+    def _blockers(self, stuck_at: JournalEntry) -> list[LenientOperation]:
         """Return the operations that may keep the function from the record: those of its branch, or the latest."""
-        suspects = []
-        for operation in map(operation_of, self._deliveries.unmatched()):
+        blockers = []
+        for operation in map(operation_of, self._deliveries.adoption_candidates()):
             if self._replay.was_in_progress(operation) or self._replay.may_adopt(operation):
                 continue  # the old code has made this call too
-            if self._may_hold(operation, missed):
-                suspects.append(operation)
+            if self._may_pause_for(operation, stuck_at):
+                blockers.append(operation)
 
-        in_same_branch = [operation for operation in suspects if operation.branch.id == missed.branch]
+        in_same_branch = [operation for operation in blockers if operation.branch.id == stuck_at.branch]
         if in_same_branch:
             return in_same_branch
-        latest = max([operation.called_after for operation in suspects], default=0)
-        return [operation for operation in suspects if operation.called_after == latest]
+        latest = max([operation.called_after for operation in blockers], default=0)
+        return [operation for operation in blockers if operation.called_after == latest]
 
-    def _may_hold(self, operation: LenientOperation, missed: JournalEntry | None) -> bool:
+    def _may_pause_for(self, operation: LenientOperation, stuck_at: JournalEntry | None) -> bool:
         """Whether the replay may wait for this operation. It always may for a step, and never for a timeout."""
-        if not operation.may_wait:
+        if not operation.is_blocking:
             return not operation.is_timeout
 
-        # A wait may belong to an added branch that listens for ever, so it holds only a replay that is stuck.
-        if missed is None:
+        # A wait may belong to an added branch that listens for ever, so it pauses only a replay that is stuck.
+        if stuck_at is None:
             return False
-        is_cancellation_ahead = any(number > self._replay.passed for number in self._journal.cancel_requests)
+        is_cancellation_ahead = any(number > self._replay.cursor for number in self._journal.cancel_requests)
         if is_cancellation_ahead:
             return False
-        if self._is_reachable(missed):
+        if self._will_be_claimed(stuck_at):
             return True
-        return missed.branch == operation.branch.id and self._replay.is_early
+        # The probe is of no help. Pause only if the wait is in the record's own branch, and recorded effects follow.
+        return stuck_at.branch == operation.branch.id and self._replay.has_effects_ahead
 
     def _is_added_timeout(self, operation: LenientOperation) -> bool:
         """Whether new code has started this timeout at the replay's current point."""
-        if not operation.is_timeout or operation.is_matched:
+        if not operation.is_timeout or operation.has_entry:
             return False
-        return operation.called_after == self._replay.passed and not self._replay.may_adopt(operation)
+        return operation.called_after == self._replay.cursor and not self._replay.may_adopt(operation)
 
 
 def _is_in_order(record: JournalEntry) -> bool:
     """Whether the record's position in the journal shows when its operation was called."""
-    if not record.call:  # a worker that knew no branches has written it
+    if not names_its_branch(record):
         return False
-    return not record.is_inserted and not place_of(record)
+    return not record.is_inserted and not backdating_of(record)

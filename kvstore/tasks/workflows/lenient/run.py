@@ -1,16 +1,16 @@
 """A run of a workflow that is not strict.
 
 This class connects the parts of the mode: cancellation.py raises `Cancelled`, insertions.py and sleeps.py fit changed
-code into the run's past, and replay.py and dry.py stop a replay that would repeat an effect.
+code into the run's past, and verdicts.py and dry.py stop a replay that would repeat an effect.
 
 Terms:
 
-- An *operation* is one call of a step, a child, a sleep or a wait. A *want* is its request for a journal entry.
+- An *operation* is one call of a step, a child, a sleep or a wait. It *requests* its journal entries.
 - A *branch* is an asyncio task of the run. The *root* is the branch of the workflow's function.
 - A replayed operation *claims* its *record*, the first entry that an earlier attempt wrote for it. A replay *goes
   astray* if a new step replaces a record.
-- Entries are delivered by their *rank*, which is normally their number. An operation that new code has *inserted*
-  before entry N has the *place* N, and its entries have the rank N - 0.5. Infinity means that no entry is next.
+- Entries are delivered by their *rank*, which is normally their number. An operation that new code has inserted
+  before entry N is *backdated* to N, and its entries have the rank N - 0.5. Infinity means that no entry is next.
 - A *dry run* replays a copy of the journal without any effect, and invents the missing entries. A *probe* is a dry run
   that also skips added waits, to find the records that the code no longer claims.
 """
@@ -27,19 +27,20 @@ from typing import Any, Final, cast, final
 from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
-from kvstore.tasks.workflows.branches import Branch, is_handling
-from kvstore.tasks.workflows.deliveries import ALL_EVENTS, Want
+from kvstore.tasks.workflows.branches import Branch, is_handling_error
+from kvstore.tasks.workflows.deliveries import ALL_EVENTS, EntryRequest
+from kvstore.tasks.workflows.entries import EFFECTS, Kind
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import EFFECTS, Kind
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.cancellation import Cancellation
-from kvstore.tasks.workflows.lenient.deliveries import PLACE_LEAD, LenientDeliveries
-from kvstore.tasks.workflows.lenient.dry import Finding, Unknown, find_out
+from kvstore.tasks.workflows.lenient.deliveries import BACKDATED_LEAD, LenientDeliveries
+from kvstore.tasks.workflows.lenient.dry import Finding, Unknown, evaluate_code
 from kvstore.tasks.workflows.lenient.insertions import Insertions, Probe
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.sleeps import adopt_changed_sleep
 from kvstore.tasks.workflows.lenient.stamps import Stamps
+from kvstore.tasks.workflows.lenient.verdicts import verdict_on
 from kvstore.tasks.workflows.replay import Operation, describe, went_astray
 from kvstore.tasks.workflows.run import POLL_SECONDS, Run, Starter, Verdict
 from kvstore.tasks.workflows.store import DryStore
@@ -88,11 +89,11 @@ class LenientRun(Run):
         """Make an entry, with a stamp that tells later replays how far the run had come."""
         assert isinstance(operation, LenientOperation)
         entry = super().entry(operation, kind, **fields)
-        entry.is_inserted = self.replay.is_early
-        is_late = operation.is_dropped and kind != Kind.RETRY  # it ends although the function has cancelled it
+        entry.is_inserted = self.replay.has_effects_ahead
+        is_late = operation.was_cancelled and kind != Kind.RETRY  # it ends although the function has cancelled it
         stamp = self._stamps.make(operation, is_late=is_late)
         entry.numbers.extend(stamp.numbers())
-        if kind == Kind.SLEEP and operation.line:  # an `asyncio.sleep`, which version 0.3 finds by its line's text
+        if kind == Kind.SLEEP and operation.is_asyncio_sleep:  # version 0.3 finds this record by its line's text
             entry.data = operation.site.text_digest
         elif kind == Kind.WAIT and self._is_probe:
             entry.kind = Kind.VALUE  # stands for the signal of an added wait
@@ -104,16 +105,16 @@ class LenientRun(Run):
         operation.wait_ms = wait_ms
         if operation.kind == "timer":
             # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
-            operation.line = operation.site.code_digest
-            operation.is_handling = is_handling()
-            self._cancellation.check_repetition(operation)
+            operation.line_digest = operation.site.code_digest
+            operation.is_handling_error = is_handling_error()
+            self._cancellation.admit_unless_repeated(operation)
 
     async def patched(self, name: str, *, retired: bool) -> bool:
         """Return the recorded answer. Without one, record False if the run has passed this point, and else True."""
         if retired:
             return True
         operation = cast(LenientOperation, self.operation("patch", name, name))
-        is_past = self._is_inserted(operation)
+        is_past = self._is_added_to_past(operation)
 
         def fields() -> dict[str, Any]:
             if is_past or self.replay.is_behind(operation.branch):
@@ -123,33 +124,33 @@ class LenientRun(Run):
         entry = await self.record(operation, Kind.PATCH, fields)
         return entry.data != b"false"
 
-    def _is_inserted(self, operation: LenientOperation) -> bool:
+    def _is_added_to_past(self, operation: LenientOperation) -> bool:
         """Whether the stamps prove that new code has added this call to a part of the run that is over."""
-        if not self.is_repeatable or operation not in self.replay.unrecorded:
+        if not self.is_repeatable or operation not in self.replay.in_progress:
             return False
         return self._stamps.is_new(operation) and not self.replay.may_adopt(operation)
 
-    def _must_pause(self, operation: Operation) -> bool:
-        return super()._must_pause(operation) or self.is_cancelled
+    def _must_yield_first(self, operation: Operation) -> bool:
+        return super()._must_yield_first(operation) or self.is_cancelled
 
-    def _admit(self, want: Want, /) -> None:
-        """Check an operation before it waits: raise `Cancelled`, insert it, or note that it may replace a record."""
-        operation = operation_of(want)
-        if operation.is_handling and self.replay.unclaimed:
+    def _admit(self, request: EntryRequest, /) -> None:
+        """Check an operation before it waits: raise `Cancelled`, backdate it, or note that it may replace a record."""
+        operation = operation_of(request)
+        if operation.is_handling_error and self.replay.unclaimed:
             error = sys.exception()
             if error is not None:
-                operation.handled = repr(error)  # for the message, if the replay goes astray
+                operation.handled_error = repr(error)  # for the message, if the replay goes astray
 
-        self._cancellation.check(operation)
-        if self._is_inserted(operation):
-            self.replay.give_place(operation)
-        starts_at_once = not want.due_ms and not want.is_wait
+        self._cancellation.admit(operation)
+        if self._is_added_to_past(operation):
+            self.replay.backdate(operation)
+        starts_at_once = not request.due_ms and not request.is_wait
         if operation.has_effect and starts_at_once:
             self.replay.note_call(operation)
 
-    def _interrupt(self, want: Want) -> None:
-        self.replay.dropped[operation_of(want)] = None
-        super()._interrupt(want)
+    def _interrupt(self, request: EntryRequest) -> None:
+        self.replay.just_cancelled[operation_of(request)] = None
+        super()._interrupt(request)
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         super()._branch_raises(branch, error)
@@ -163,7 +164,7 @@ class LenientRun(Run):
         """Run the function until it finishes or can be suspended. Then check the records that it has not claimed."""
         suspension = await super().advance()
         if self.replay.unclaimed and self._has_claimed_all:
-            failure = self.replay.verdict(is_complete=True)
+            failure = verdict_on(self.replay, is_complete=True)
             if failure is not None:
                 raise RunStopped(failure)
             self._log_unused_records(is_finished=suspension is None)
@@ -178,11 +179,15 @@ class LenientRun(Run):
         """Log the steps that the code has lost, with the new ones. A step that was renamed and moved is in both."""
         journal = self.journal
         # During a deploy, the older code does not come to the steps that the newer code has inserted.
-        unused = {describe(record) for record in self.replay.effects.values() if is_finished or not record.is_inserted}
+        unused = {
+            describe(record)
+            for record in self.replay.unclaimed_effects.values()
+            if is_finished or not record.is_inserted
+        }
         if not unused:
             return
 
-        recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.loaded]
+        recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.loaded_until]
         added = {describe(entry) for entry in recent if entry.kind in EFFECTS} - unused
         fields = {"task": journal.store.id, "records": sorted(unused)[:NAMES_MAX], "new": sorted(added)[:NAMES_MAX]}
         if is_finished and added:
@@ -197,11 +202,11 @@ class LenientRun(Run):
     @property
     def _has_claimed_all(self) -> bool:
         """Whether the replay will claim no further records. It still may after a pending step or an added wait."""
-        if self.is_finished or self.replay.is_exhausted:
+        if self.is_finished or self.replay.is_past_all_records:
             return True
         if self._actions.ready_steps:
             return False
-        return not any(_is_added(operation_of(want)) for want in self.deliveries.wants)
+        return not any(_is_added(operation_of(request)) for request in self.deliveries.requests)
 
     async def _deliver_all(self) -> None:
         """Deliver all entries, and raise `RunStopped` before any action starts in a replay that goes astray."""
@@ -209,9 +214,9 @@ class LenientRun(Run):
             await super()._deliver_all()
             if not self._needs_verdict():
                 return
-            self.replay.is_unchecked = False
+            self.replay.is_verdict_due = False
             # Assume the worst: that no further record is claimed. Only if that fails is a dry run needed.
-            may_go_astray = self.replay.verdict(is_complete=True) is not None
+            may_go_astray = verdict_on(self.replay, is_complete=True) is not None
             if may_go_astray:
                 failure = await self._look_ahead()
                 if failure is not None:
@@ -219,7 +224,7 @@ class LenientRun(Run):
 
     def _needs_verdict(self) -> bool:
         """Whether an unchecked replay is about to have an effect."""
-        if not self.replay.is_unchecked or self.journal.store.is_dry:
+        if not self.replay.is_verdict_due or self.journal.store.is_dry:
             return False
         if self._actions.ready_steps or self._actions.ready_writes:
             return True
@@ -236,13 +241,13 @@ class LenientRun(Run):
             return True
 
         # A signal must not go to a branch that the function has left behind.
-        closed_from = ALL_EVENTS if self.root.done() else cancellation.closed_from
-        rank = self.deliveries.oldest(closed_from)
-        if self.replay.unclaimed and await self._examine_change(rank):
+        events_blocked_from = ALL_EVENTS if self.root.done() else cancellation.events_blocked_from
+        rank = self.deliveries.select_next(events_blocked_from)
+        if self.replay.unclaimed and await self._probe_or_adopt_sleep(rank):
             return True
-        if self._hold_for_insertions(rank):
-            # Only the inserted operation may go on, with a signal or a child's end that has arrived for it.
-            if self.deliveries.promote(closed_from):
+        if self._pause_for_insertions(rank):
+            # Only the backdated operation may go on, with a signal or a child's end that has arrived for it.
+            if self.deliveries.deliver_event_early(events_blocked_from):
                 return True
             rank = inf
 
@@ -252,7 +257,7 @@ class LenientRun(Run):
             cancellation.raise_in_operations()
         elif rank == inf:
             return False
-        elif rank != int(rank):  # the entry has a place, so it must not advance the loop's time
+        elif _is_backdated(rank):  # the entry is newer than those that follow, so it must not advance the loop's time
             self.deliveries.deliver()
         else:
             self._deliver()
@@ -260,25 +265,25 @@ class LenientRun(Run):
 
     def _is_cancelled_before(self, rank: float) -> bool:
         """Whether the turn of the CANCELLING entry has come."""
-        cancelling = self.journal.cancelling  # the entry's number, or 0 if there is none
+        cancelling = self.journal.cancelling_at  # the entry's number, or 0 if there is none
         if not cancelling or cancelling >= rank:
             return False
         return not self.is_finished and self._cancellation.may_begin
 
-    def _is_ahead(self, rank: float) -> bool:
-        """Whether an entry comes after the replay's current point, and after what is inserted there."""
-        place = self.replay.passed + 1
-        return rank > place - PLACE_LEAD
+    def _is_after_cursor(self, rank: float) -> bool:
+        """Whether an entry comes after the last delivered entry, and after what is backdated to that point."""
+        rank_if_backdated_here = self.replay.cursor + 1 - BACKDATED_LEAD
+        return rank > rank_if_backdated_here
 
-    async def _examine_change(self, rank: float) -> bool:
+    async def _probe_or_adopt_sleep(self, rank: float) -> bool:
         """If the next delivery would skip an unclaimed record, run a probe, or give the record to a changed sleep.
 
         Returns whether it has done either, so that the next entry must be chosen again.
         """
         insertions = self._insertions
-        if self._is_probe or not self._is_ahead(rank):
+        if self._is_probe or not self._is_after_cursor(rank):
             return False
-        if not insertions.is_passing_record(min(rank, self.deliveries.limit)):
+        if not insertions.would_skip_record(min(rank, self.deliveries.adoption_limit)):
             return False
 
         if insertions.probe is None or insertions.is_outdated(insertions.probe):
@@ -286,27 +291,27 @@ class LenientRun(Run):
             return True
         return adopt_changed_sleep(self.replay, self.deliveries, insertions.probe)
 
-    def _hold_for_insertions(self, rank: float) -> bool:
-        """Insert the operations that keep the function from a record, and return whether this entry waits for one."""
-        if not self._is_ahead(rank):
+    def _pause_for_insertions(self, rank: float) -> bool:
+        """Backdate the operations that keep the function from a record. Returns whether the next entry must wait."""
+        if not self._is_after_cursor(rank):
             return False
         insertions = self._insertions
-        before = min(rank, self.deliveries.limit)
+        before = min(rank, self.deliveries.adoption_limit)
         # A branch that the function has left behind gets no signal, so its wait would hold the run for ever.
-        missed = None
-        if not self.root.done() and insertions.is_passing_record(before):
-            missed = insertions.missed_record(before)
-        return insertions.update_hold(missed)
+        stuck_at = None
+        if not self.root.done() and insertions.would_skip_record(before):
+            stuck_at = insertions.stuck_at(before)
+        return insertions.update_pause(stuck_at)
 
     def _start_actions(self) -> None:
         """Start the ready steps and writes. If a cancellation is due, begin it instead, once nothing is running."""
         actions = self._actions
         cancellation = self._cancellation
-        if not actions.steps and cancellation.may_begin:
-            if not actions.writes:
+        if not actions.running_steps and cancellation.may_begin:
+            if not actions.running_writes:
                 self._refuse_cancellation_in_past()
                 note = cancellation.begin()
-                actions.start(partial(self.cancel_children, note), actions.steps, copy_context())
+                actions.start(partial(self.cancel_children, note), actions.running_steps, copy_context())
         elif not cancellation.is_beginning:
             actions.start_ready(self._may_start)
 
@@ -314,16 +319,16 @@ class LenientRun(Run):
         """`Cancelled` at an added wait would skip the compensation of what the run has done behind that wait."""
         if self._is_probe or self.root.done():
             return
-        record = self._insertions.ended_behind_wait()
+        record = self._insertions.ended_after_added_wait()
         if record is not None:
             past = f"entry {record.number} of the journal, {describe(record)}"
             raise RunStopped(went_astray(line="", difference=f"it is cancelled at a wait that was added before {past}"))
 
-    def _may_start(self, want: Want) -> bool:
-        is_stopped = want.is_effect and self._cancellation.is_requested
-        if is_stopped and not self._cancellation.goes_first(want):
+    def _may_start(self, request: EntryRequest) -> bool:
+        is_stopped = request.is_effect and self._cancellation.is_requested
+        if is_stopped and not self._cancellation.must_wait_for(request):
             return False
-        return super()._may_start(want) and self._insertions.may_start(want)
+        return super()._may_start(request) and self._insertions.may_start(request)
 
     def result(self) -> Any:
         if self.is_root_cancelled and self._has_ignored_cancel():
@@ -340,13 +345,13 @@ class LenientRun(Run):
         error = self.root.exception()
         if error is not None:
             return all(isinstance(leaf, ContinueAsNew) for leaf in leaves(error))
-        return self.root.is_persisting or not self.root.has_seen_cancel
+        return self.root.has_resumed_work or not self.root.has_seen_cancel
 
     # Dry runs
 
     @classmethod
     async def check(cls, start: Starter) -> Verdict:
-        finding = await find_out(cast(Callable[[], Awaitable[LenientRun]], start))
+        finding = await evaluate_code(cast(Callable[[], Awaitable[LenientRun]], start))
         if finding.failure is not None:
             return Verdict.of(finding.failure)
         if not finding.is_complete:
@@ -368,7 +373,7 @@ class LenientRun(Run):
         """Start a dry run on a copy of the journal's real entries."""
         journal = self.journal
         store = journal.store
-        last_real = store.last_real if isinstance(store, DryStore) else journal.seen
+        last_real = store.last_real if isinstance(store, DryStore) else journal.last_number
         copy = TaskJournalResponse(
             entries=[entry for entry in journal.entries if entry.number <= last_real],
             serial=journal.serial,
@@ -376,7 +381,7 @@ class LenientRun(Run):
             offset_ms=journal.offset_ms,
             seen=journal.suspended_at,
         )
-        run: LenientRun = await self.function.dry_run(self._attempt, copy, journal.loaded)
+        run: LenientRun = await self.function.dry_run(self._attempt, copy, journal.loaded_until)
         run.journal.store.allows_io = store.allows_io
         run._insertions.probe = self._insertions.probe
         return run
@@ -385,22 +390,22 @@ class LenientRun(Run):
         """Find out which records the code still claims once its added operations have ended."""
         run = await self._dry_run()
         run._is_probe = True
-        if not run.journal.cancelling:
+        if not run.journal.cancelling_at:
             run.journal.cancel_requests.clear()  # a pending cancellation would end the probe early
         run._insertions.probe = Probe()  # the probe itself assumes that every record will be claimed
         finding = await run.play()
-        reach = inf if finding.is_complete else run.replay.passed
-        return Probe(frozenset(run.replay.unclaimed), reach, self.journal.seen)
+        certain_until = inf if finding.is_complete else run.replay.cursor
+        return Probe(frozenset(run.replay.unclaimed), certain_until, self.journal.last_number)
 
     async def _look_ahead(self) -> Failure | None:
         """Try the added steps in a dry run. Return the failure if they replace records, or else None."""
-        added = self.replay.added
-        at_worst = self.replay.verdict(is_complete=True)
-        finding = await find_out(self._dry_run)
+        added = self.replay.added_identities
+        at_worst = verdict_on(self.replay, is_complete=True)
+        finding = await evaluate_code(self._dry_run)
         if not added <= finding.added:  # the dry run has not made the same calls, so it proves nothing
             return at_worst
         if finding.is_complete:
-            self.replay.harmless |= finding.added
+            self.replay.harmless_identities |= finding.added
         return finding.failure
 
     async def play(self) -> Finding:
@@ -412,24 +417,24 @@ class LenientRun(Run):
             if self.root.done() and not self.root.cancelled():
                 error = self.root.exception()
             # Code that checks types without asking the object raises TypeError for an unknown result.
-            may_have_used_unknown = isinstance(error, TypeError) and replay.added
+            may_have_used_unknown = isinstance(error, TypeError) and replay.added_identities
             is_complete = self._has_claimed_all and not may_have_used_unknown
         except RunStopped as stopped:
             if stopped.failure is not UNDECIDED:
-                return Finding(stopped.failure, is_complete=True, added=replay.added)
+                return Finding(stopped.failure, is_complete=True, added=replay.added_identities)
             is_complete = False
         finally:
             await self.close()
 
-        verdict = replay.verdict(is_complete=is_complete)
+        verdict = verdict_on(replay, is_complete=is_complete)
         if verdict is None and is_complete:
             verdict = self._verdict_on_error(error)
-        unused = [record for record in replay.effects.values() if not record.is_inserted]
-        return Finding(verdict, is_complete, replay.added, unused)
+        unused = [record for record in replay.unclaimed_effects.values() if not record.is_inserted]
+        return Finding(verdict, is_complete, replay.added_identities, unused)
 
     def _verdict_on_error(self, error: BaseException | None) -> Failure | None:
         """Return a failure if the function has raised while records still lie ahead."""
-        if not isinstance(error, Exception) or self.replay.is_exhausted:
+        if not isinstance(error, Exception) or self.replay.is_past_all_records:
             return None
         problem = f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}"
         return Failure(problem, is_final=True)
@@ -440,7 +445,7 @@ class LenientRun(Run):
         rounds: Counter[int] = Counter()  # by the number of unclaimed records
         while True:
             await self._deliver_all()
-            if self.replay.is_exhausted or self.is_finished:
+            if self.replay.is_past_all_records or self.is_finished:
                 return
 
             unclaimed = len(self.replay.unclaimed)
@@ -449,19 +454,23 @@ class LenientRun(Run):
                 raise RunStopped(UNDECIDED)
 
             self._start_actions()
-            if actions.steps or actions.writes:
+            if actions.running_steps or actions.running_writes:
                 await self._changed.wait()
             elif actions.due_ms:
                 actions.advance_to(actions.due_ms)
-            elif not self._may_wake_itself:
+            elif not self._may_wake_without_entry:
                 self._suspension()  # raises if nothing can wake the run
                 return
-            elif self.loop.is_busy or not await self._is_changed_within(POLL_SECONDS):
+            elif self.loop.is_busy or not await self._wait_for_change(POLL_SECONDS):
                 raise RunStopped(UNDECIDED)
+
+
+def _is_backdated(rank: float) -> bool:
+    return rank != int(rank)
 
 
 def _is_added(operation: LenientOperation) -> bool:
     """Whether new code has added this waiting operation."""
     if operation.is_inserted:
         return True
-    return not operation.record and operation.kind != "result"  # waiting for a child's result leaves no record
+    return not operation.has_record and operation.kind != "result"  # waiting for a child's result leaves no record

@@ -1,21 +1,26 @@
 """Tells a call that new code has added to the past from one that a crash has interrupted. Neither has a record.
 
-So each entry is stamped with how far the run had come, and with the calls that were in progress.
+Suppose that a replay calls `gather(step(a), step(b))`, and the journal has a record only for `a`. Either the worker
+crashed while `b` was running, or the old code never called `b`. To tell which, each entry has a *stamp*: how far the
+run had come, and which calls were in progress. If the stamp of `a` does not list `b`, then `b` is new.
 
-Progress is measured in the numbers of journal entries. `replay.passed` is the newest delivered entry, and an
-operation's `called_after` is what that was at its call. Evidence from before `journal.rewound`, where a failed run was
-resumed, does not count.
+A suspension is evidence too, because a run is suspended only when none of its steps is in progress.
+
+Progress is measured in the numbers of journal entries. `replay.cursor` is the newest delivered entry, and an
+operation's `called_after` is the cursor at its call. Evidence from before a failed run was last resumed
+(`rewinds.last_at`) does not count.
 """
 
 from math import inf
 from typing import Final, final
 
 from kvstore.tasks.workflows.deliveries import Deliveries
-from kvstore.tasks.workflows.journal import NOTE, Journal, Kind
+from kvstore.tasks.workflows.entries import NOTE, Kind
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, Stamp, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
-UNRECORDED_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
+IN_PROGRESS_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
 SIGNALLED_MAX: Final = 16  # further waits go into the next stamp
 
 
@@ -26,21 +31,21 @@ class Stamps:
         self._replay = replay
         self._deliveries = deliveries
         self._last_unstamped = 0  # the newest entry without a stamp, as version 0.3 and strict code write them
-        self._is_suspension_exact = False  # the newest record has a stamp without a place
+        self._is_suspension_evidence = False  # the newest record has a stamp, and is not backdated
 
     def read(self) -> None:
         """Pass what the stamps of earlier attempts tell on to the replay."""
-        for entry in self._journal.unseen_records:
+        for entry in self._journal.newly_loaded:
             if entry.kind == Kind.CANCELLING or entry.key == NOTE:
                 continue
             stamp = Stamp.of(entry)
-            self._is_suspension_exact = stamp is not None and not stamp.place
+            self._is_suspension_evidence = stamp is not None and not stamp.backdated_to
             if stamp is None:
                 self._last_unstamped = entry.number
-            elif entry.number > self._journal.rewound:
+            elif entry.number > self._journal.rewinds.last_at:
                 self._replay.signalled.update(stamp.signalled)
-                if stamp.settled_until >= self._replay.stamp.settled_until:
-                    self._replay.stamp = stamp
+                if stamp.settled_until >= self._replay.furthest_stamp.settled_until:
+                    self._replay.furthest_stamp = stamp
 
     def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
         """Return the stamp for an entry of the operation. A full stamp takes waits out of `newly_signalled`.
@@ -48,32 +53,38 @@ class Stamps:
         is_late: the operation ends although it was cancelled, and must not look like the winner of its race.
         """
         replay = self._replay
-        if replay.is_placed(operation):  # it is inserted into the past, and so shows no progress
-            return Stamp(place=operation.place, line=operation.line)
-        if is_late or len(replay.unrecorded) > UNRECORDED_MAX:
-            return Stamp(line=operation.line)
+        if replay.is_backdated_here(operation):  # it is inserted into the past, and so shows no progress
+            return Stamp(backdated_to=operation.backdated_to, line_digest=operation.line_digest)
+        if is_late or len(replay.in_progress) > IN_PROGRESS_MAX:
+            return Stamp(line_digest=operation.line_digest)
 
-        others = [call.short_call for call in replay.unrecorded if call is not operation]
+        others = [call.short_hash for call in replay.in_progress if call is not operation]
         signalled = replay.newly_signalled[:SIGNALLED_MAX]
         del replay.newly_signalled[:SIGNALLED_MAX]
-        return Stamp(line=operation.line, settled_until=replay.blocked_at + 1, unrecorded=others, signalled=signalled)
+        return Stamp(
+            line_digest=operation.line_digest,
+            settled_until=replay.blocked_at + 1,
+            in_progress=others,
+            signalled=signalled,
+        )
 
     def is_new(self, operation: LenientOperation) -> bool:
         """Whether earlier attempts have certainly passed the current point without this unrecorded operation."""
-        passed = self._replay.passed
-        if passed < self._last_unstamped or operation.called_after != passed:
+        cursor = self._replay.cursor
+        if cursor < self._last_unstamped or operation.called_after != cursor:
             return False
         if self._replay.was_in_progress(operation):
             return False
-        return passed < self._replay.stamp.settled_until or self._was_suspended_without(operation)
+        return cursor < self._replay.furthest_stamp.settled_until or self._was_suspended_without(operation)
 
     def _was_suspended_without(self, operation: LenientOperation) -> bool:
         """Whether the run's last suspension would have waited for the operation, had it been called."""
-        if not self._is_suspension_exact:
+        if not self._is_suspension_evidence:
             return False
         suspended_at = self._journal.suspended_at
         cancelled_at = min(self._journal.cancel_requests, default=inf)
-        if not self._journal.rewound < suspended_at < cancelled_at:
+        is_before_resume = suspended_at <= self._journal.rewinds.last_at
+        if is_before_resume or suspended_at >= cancelled_at:
             return False
 
         if operation.called_after < suspended_at:
@@ -87,7 +98,7 @@ class Stamps:
 
         It lies no later than their calls, so that `is_new` on the next worker does not take them for added steps.
         """
-        first_call_at = next((call.called_after for call in self._replay.unrecorded), self._replay.passed)
-        has_records = any(operation_of(want).is_matched for want in self._deliveries.wants)
+        first_call_at = next((call.called_after for call in self._replay.in_progress), self._replay.cursor)
+        has_records = any(operation_of(request).has_entry for request in self._deliveries.requests)
         # With a recorded operation waiting, a suspension at that very entry would look like an ordinary wait.
         return max(first_call_at - 1, 0) if has_records else first_call_at

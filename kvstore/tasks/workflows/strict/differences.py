@@ -10,7 +10,8 @@ from math import inf
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.branches import Branches
-from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.replay import Operation, describe, unknown_patch, went_astray
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
 from kvstore.tasks.workflows.strict.replay import StrictReplay
@@ -23,18 +24,18 @@ class Differences:
     deliveries: StrictDeliveries
     branches: Branches
 
-    def before(self, number: float) -> Failure | None:
+    def compare_before(self, number: float) -> Failure | None:
         """Return how the replay differs before the delivery of this entry, or None. Infinity is the journal's end.
 
         The stamps that agree with the replay are consumed.
         """
-        record = self.replay.missed_record(number)
+        record = self.replay.skipped_record(number)
         if record is not None:
             if record.kind == Kind.PATCH:
                 return unknown_patch(record)
             return self._astray(f"entry {record.number} of the journal is {describe(record)}", record)
 
-        stamp = self.replay.pass_stamps(number, self.deliveries.fingerprint)
+        stamp = self.replay.consume_stamps(number, self.deliveries.fingerprint)
         if stamp is not None:
             return self._astray(f"the run had made other calls before entry {stamp.seen + 1} of the journal")
 
@@ -48,8 +49,8 @@ class Differences:
 
     def _unrecorded_calls(self) -> list[Operation]:
         """Return the waiting operations that have no record, the latest first."""
-        waiting = [want.operation for want in reversed(self.deliveries.wants)]
-        return [operation for operation in waiting if operation.key not in self.journal.first]
+        waiting = [request.operation for request in reversed(self.deliveries.requests)]
+        return [operation for operation in waiting if operation.key not in self.journal.first_number_by_key]
 
     def _has_call_before_suspension(self) -> bool:
         """Whether a call without a record precedes a suspension by lenient code.
@@ -57,7 +58,7 @@ class Differences:
         That code leaves no fingerprints, but suspends a run only when each waiting call has a record.
         """
         suspended_at = self.journal.suspended_at
-        if not self.replay.is_switching or suspended_at <= self.journal.rewound:
+        if not self.replay.follows_lenient_code or suspended_at <= self.journal.rewinds.last_at:
             return False
 
         earliest = min([call.called_after for call in self._unrecorded_calls()], default=inf)

@@ -4,26 +4,28 @@ Whenever all branches are blocked, the state of a run follows from the journal s
 which operation has received which entry, and of the operations that are waiting. Each new entry is *stamped* with the
 latest fingerprint. So a replay also notices changes that leave no record unclaimed, such as an added parallel step.
 
-A failed run can be *resumed*, at the entry `journal.rewound`. It then forgets its failure and does not compensate
-again, so the stamps and records from that part of the journal no longer bind it.
+A failed run can be *resumed*, at the entry `rewinds.last_at`. It then forgets its failure and does not compensate
+again, so it need not match the stamps and records from that part of the journal, the *aftermath*.
 """
 
 from heapq import heappop, heappush
 from typing import Final, NamedTuple, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.journal import BEGINNINGS, EFFECTS, STRICT_STAMP, Journal, Kind, stamp_of
+from kvstore.tasks.workflows.entries import BEGINNINGS, EFFECTS, STRICT_STAMP, Kind, stamp_of
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.replay import Replay
 
+NO_FINGERPRINT: Final = 0
 _ROOT: Final = 0  # the id of the function's own branch
 _STAMPED: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}  # a patch is written before the branches are blocked
 
 
 class Stamp(NamedTuple):
     seen: int = 0  # the newest entry when the fingerprint was taken
-    fingerprint: int = 0  # 0: there is none
+    fingerprint: int = NO_FINGERPRINT
     called_after: int = 0  # the newest delivered entry when the entry's operation was called
-    is_handling: int = 0  # 1 if the operation was called while an exception was being handled
+    is_handling_error: int = 0  # 1 if the operation was called while an exception was being handled
 
     @staticmethod
     def of(entry: JournalEntry) -> "Stamp":
@@ -37,27 +39,27 @@ class StrictReplay(Replay):
         super().__init__(journal)
         self._stamps: list[Stamp] = []  # a heap of those that the replay has not come to
         self.unverified_until = 0  # the newest record, if it has no fingerprint that counts; otherwise 0
-        self.is_switching = False  # lenient code has written the newest record
+        self.follows_lenient_code = False  # lenient code has written the newest record
 
     def expect_more(self) -> None:
         """Take over the newly loaded stamps and records that the replay must come to."""
         journal = self._journal
-        compensation = self._compensation()
+        compensation = self._compensation_numbers()
         intact_until = self._intact_until(compensation)
-        for entry in journal.unseen_records:
+        for entry in journal.newly_loaded:
             stamp = Stamp.of(entry)
-            is_intact = entry.number > journal.rewound or stamp.seen < intact_until
-            is_binding = stamp.fingerprint != 0 and is_intact
-            if is_binding:
+            is_intact = entry.number > journal.rewinds.last_at or stamp.seen < intact_until
+            must_match = stamp.fingerprint != NO_FINGERPRINT and is_intact
+            if must_match:
                 heappush(self._stamps, stamp)
             if entry.kind in _STAMPED:
-                self.unverified_until = 0 if is_binding else entry.number
-                self.is_switching = not stamp_of(entry, STRICT_STAMP)
+                self.unverified_until = 0 if must_match else entry.number
+                self.follows_lenient_code = not stamp_of(entry, STRICT_STAMP)
             if self._ran_beside_failure(entry):
-                journal.expected.append(entry)
+                journal.records_to_claim.append(entry)
 
-        journal.expected = [entry for entry in journal.expected if entry.number not in compensation]
-        journal.expected.sort(key=lambda entry: entry.number)
+        journal.records_to_claim = [entry for entry in journal.records_to_claim if entry.number not in compensation]
+        journal.records_to_claim.sort(key=lambda entry: entry.number)
         super().expect_more()
 
     def _ran_beside_failure(self, entry: JournalEntry) -> bool:
@@ -66,48 +68,54 @@ class StrictReplay(Replay):
         A resumed run must come to such a record, or it might repeat the effect.
         """
         journal = self._journal
-        if entry.kind not in EFFECTS or journal.first.get(entry.key) != entry.number:
+        if entry.kind not in EFFECTS or journal.first_number_by_key.get(entry.key) != entry.number:
             return False
         if not stamp_of(entry, STRICT_STAMP):
             return False
 
         stamp = Stamp.of(entry)
-        failed_at = journal.abandoned.get(entry.number, 0)  # 0 if the entry has not followed a failure
-        return not stamp.is_handling and stamp.called_after < failed_at
+        failed_at = journal.rewinds.aftermath.get(entry.number, 0)  # 0 if the entry has not followed a failure
+        return not stamp.is_handling_error and stamp.called_after < failed_at
 
-    def _compensation(self) -> set[int]:
-        """Return the records of the handlers in which a resumed run had ended.
+    def _compensation_numbers(self) -> set[int]:
+        """Return the numbers of the records that a resumed run need not claim, because they handled its failure.
 
-        The journal knows where a compensation began only from the end of its first step on.
+            except Exception:
+                await sleep(5)         # entry 3
+                await step(release)    # entry 4
+                raise
+
+        `rewinds.aftermath` may begin only at entry 4, the first step of the compensation. The resumed run never enters
+        the handler, so entry 3 must be found too. Its stamp shows that it was called in a handler.
         """
         journal = self._journal
-        records = [entry for entry in journal.unseen_records if entry.number < journal.rewound]
-        abandoned = {entry.key for entry in records if entry.number in journal.abandoned}
+        records = [entry for entry in journal.newly_loaded if entry.number < journal.rewinds.last_at]
+        aftermath_keys = {entry.key for entry in records if entry.number in journal.rewinds.aftermath}
         numbers = set()
 
         # Walk backwards. A handler's call is compensation if neither its branch nor the root went back to ordinary
-        # work before the next FAILED entry. The root begins as working, so nothing after the last failure counts.
-        working = {_ROOT}
+        # work before the next FAILED entry. The set begins with the root, so nothing after the last failure counts.
+        back_at_work = {_ROOT}
         for entry in reversed(records):
             if entry.kind == Kind.FAILED:
-                working.clear()
+                back_at_work.clear()
             elif entry.kind in BEGINNINGS and entry.call:
-                if not Stamp.of(entry).is_handling:
-                    working.add(entry.branch)
+                if not Stamp.of(entry).is_handling_error:
+                    back_at_work.add(entry.branch)
                     continue
-                if entry.kind in EFFECTS and entry.key not in abandoned:
+                if entry.kind in EFFECTS and entry.key not in aftermath_keys:
                     continue  # the run must come to this record, or it might repeat the effect
-                if working.isdisjoint([_ROOT, entry.branch]):
+                if back_at_work.isdisjoint([_ROOT, entry.branch]):
                     numbers.add(entry.number)
         return numbers
 
     def _intact_until(self, compensation: set[int]) -> int:
         """Return the entry before which a resumed run comes to the same states as before its failure."""
         journal = self._journal
-        removed = compensation.union(journal.forgotten, journal.abandoned)
-        until = min([journal.rewound, *removed])
-        for entry in journal.unseen_records:
-            is_removed = entry.number in removed or entry.key in journal.discarded
+        removed = compensation.union(journal.rewinds.forgotten, journal.rewinds.aftermath)
+        until = min([journal.rewinds.last_at, *removed])
+        for entry in journal.newly_loaded:
+            is_removed = entry.number in removed or entry.key in journal.rewinds.discarded_keys
             if entry.call and is_removed:
                 until = min(until, Stamp.of(entry).called_after)
         return until
@@ -127,16 +135,16 @@ class StrictReplay(Replay):
         """Whether earlier attempts have passed this point, but have left no fingerprint to compare with."""
         if not self.unverified_until:
             return False
-        return self.delivered < self.unverified_until or self.delivered <= self._journal.suspended_at
+        return self.last_delivered < self.unverified_until or self.last_delivered <= self._journal.suspended_at
 
-    def missed_record(self, before: float) -> JournalEntry | None:
+    def skipped_record(self, before: float) -> JournalEntry | None:
         """Return a record whose operation should have been called before the delivery of this entry."""
         record = next(iter(self.unclaimed.values()), None)
         if record is None or record.number >= before:
             return None
         return record
 
-    def pass_stamps(self, before: float, fingerprint: int) -> Stamp | None:
+    def consume_stamps(self, before: float, fingerprint: int) -> Stamp | None:
         """Consume the stamps from before this entry. Stop at the first with another fingerprint, and return it."""
         while self._stamps and self._stamps[0].seen < before:
             if self._stamps[0].fingerprint != fingerprint:

@@ -14,15 +14,15 @@ from math import inf
 from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.workflows.branches import is_handling
-from kvstore.tasks.workflows.deliveries import ALL_EVENTS, Want
+from kvstore.tasks.workflows.branches import is_handling_error
+from kvstore.tasks.workflows.deliveries import ALL_EVENTS, EntryRequest
+from kvstore.tasks.workflows.entries import NOTE, STRICT_STAMP, Kind
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
-from kvstore.tasks.workflows.journal import NOTE, STRICT_STAMP, Kind
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import SPIN_SECONDS, Run, Starter, Verdict
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
 from kvstore.tasks.workflows.strict.differences import Differences
-from kvstore.tasks.workflows.strict.replay import Stamp, StrictReplay
+from kvstore.tasks.workflows.strict.replay import NO_FINGERPRINT, Stamp, StrictReplay
 
 STRAGGLER_SECONDS: Final = 10.0  # how long a replay waits for a branch that polls, or that awaits a foreign thread
 
@@ -38,9 +38,10 @@ class StrictRun(Run):
         self.deliveries = StrictDeliveries(self.journal, self.replay)
         self._differences = Differences(self.journal, self.replay, self.deliveries, self.loop.branches)
         self._stamp = Stamp()  # of the last moment at which nothing was left to deliver
-        self._starting_children: list[Want] = []
+        self._starting_children: list[EntryRequest] = []
         self._is_cancelling_children = False
-        self._is_serial = True  # in a past without fingerprints, it has always waited for exactly one recorded call
+        # In a past without fingerprints, the replay has always waited for exactly one recorded call.
+        self._is_past_sequential = True
 
     def _expect_more(self) -> None:
         self._stamp = Stamp()  # another worker's copy of the run may be beyond it
@@ -63,7 +64,7 @@ class StrictRun(Run):
                 return Verdict("undecided", "the function does I/O outside a step")
         finally:
             await run.close()
-        if run.replay.unverified_until and not run._is_past_in_records():
+        if run.replay.unverified_until and not run._do_records_prove_past():
             reason = "it would go on, but its past has no fingerprint; that is safe if no call has changed"
             return Verdict("undecided", reason)
         return Verdict("ok")
@@ -72,7 +73,9 @@ class StrictRun(Run):
 
     def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         entry = super().entry(operation, kind, **fields)
-        stamp = self._stamp._replace(called_after=operation.called_after, is_handling=int(operation.is_handling))
+        stamp = self._stamp._replace(
+            called_after=operation.called_after, is_handling_error=int(operation.is_handling_error)
+        )
         entry.numbers.extend([STRICT_STAMP, *stamp])
         return entry
 
@@ -83,13 +86,13 @@ class StrictRun(Run):
         of the branches.
         """
         operation = self.operation("patch", name, name)
-        if operation.record:
+        if operation.has_record:
             record = self.journal.undelivered[operation.key].popleft()
             return record.data != b"false" or retired
         if self.replay.is_in_past:
             return retired
 
-        operation.is_handling = is_handling()
+        operation.is_handling_error = is_handling_error()
         answer = b'"retired"' if retired else b"true"  # during a deploy, workers with older code need the record
         self.loop.on_host(partial(self._write_patch, self.entry(operation, Kind.PATCH, data=answer)))
         return True
@@ -104,16 +107,16 @@ class StrictRun(Run):
 
     async def _deliver_next(self) -> bool:
         number = self._next_number()
-        if self._differences.before(number) is not None:
+        if self._differences.compare_before(number) is not None:
             number = await self._await_stragglers()
         if self.replay.is_in_unverified_past and not self._waits_for_one_record():
-            self._is_serial = False
+            self._is_past_sequential = False
 
         if number == inf:  # all branches are blocked, so this is the state that the next entries record
-            fingerprint = self.deliveries.fingerprint if self.is_repeatable else 0  # 0: none to compare
-            self._stamp = Stamp(self.journal.seen, fingerprint)
+            fingerprint = self.deliveries.fingerprint if self.is_repeatable else NO_FINGERPRINT
+            self._stamp = Stamp(self.journal.last_number, fingerprint)
             return False
-        if number == self._pending_cancel:
+        if number == self._pending_cancel_number:
             self._cancel()
         else:
             self._deliver()
@@ -121,29 +124,29 @@ class StrictRun(Run):
 
     def _next_number(self) -> float:
         # A signal must not go to a branch that the function has left behind.
-        closed_from = ALL_EVENTS if self.root.done() else inf
-        return min(self.deliveries.oldest(closed_from), self._pending_cancel)
+        events_blocked_from = ALL_EVENTS if self.root.done() else inf
+        return min(self.deliveries.select_next(events_blocked_from), self._pending_cancel_number)
 
     async def _await_stragglers(self) -> float:
         """Return the next entry once the replay agrees with the journal. Raises `RunStopped` if it will not."""
         deadline = self.loop.host.time() + STRAGGLER_SECONDS
         while True:
             number = self._next_number()
-            failure = self._differences.before(number)
+            failure = self._differences.compare_before(number)
             if failure is None:
                 return number
-            if not self._may_wake_itself or self.loop.host.time() > deadline:
+            if not self._may_wake_without_entry or self.loop.host.time() > deadline:
                 raise RunStopped(failure)
-            await self._is_changed_within(SPIN_SECONDS)
+            await self._wait_for_change(SPIN_SECONDS)
             await self._run_branches()
 
     def _waits_for_one_record(self) -> bool:
-        if len(self.deliveries.wants) != 1 or self.root.done():
+        if len(self.deliveries.requests) != 1 or self.root.done():
             return False
-        [want] = self.deliveries.wants
-        return bool(want.operation.record) or want.operation.key in self.journal.resumed
+        [request] = self.deliveries.requests
+        return request.operation.has_record or request.operation.key in self.journal.retried_keys
 
-    def _is_past_in_records(self) -> bool:
+    def _do_records_prove_past(self) -> bool:
         """Whether the records alone prove that the replay has repeated the past.
 
         They do not show which call has received an early signal, a child's result or a cancellation.
@@ -151,7 +154,7 @@ class StrictRun(Run):
         events = [entry for entry in self.journal.entries if entry.kind in (Kind.CHILD, Kind.CANCEL)]
         events += self.journal.unread_signals()
         past_until = max(self.replay.unverified_until, self.journal.suspended_at)
-        return self._is_serial and all(entry.number > past_until for entry in events)
+        return self._is_past_sequential and all(entry.number > past_until for entry in events)
 
     async def advance(self) -> Suspension | None:
         """Before a suspension, stamp the progress that has led to no entry, such as the end of one of two branches."""
@@ -164,29 +167,29 @@ class StrictRun(Run):
             numbers = [STRICT_STAMP, *self._stamp]
             await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
 
-        if self._is_handing_over and self.replay.is_switching:
+        if self._is_handing_over and self.replay.follows_lenient_code:
             suspension.seen = self.journal.suspended_at  # the steps that it leaves have no record
         return suspension
 
     def _has_unstamped_progress(self) -> bool:
         """Whether an operation has ended since the newest fingerprint in the journal was taken."""
-        event = self.deliveries.last_event
-        if not event or not self._stamp.fingerprint:
+        last_end = self.deliveries.last_end_number
+        if not last_end or self._stamp.fingerprint == NO_FINGERPRINT:
             return False
         if self._is_handing_over:
             return False
 
         for entry in reversed(self.journal.entries):
-            if entry.number <= event:
+            if entry.number <= last_end:
                 break
-            if Stamp.of(entry).seen >= event:
+            if Stamp.of(entry).seen >= last_end:
                 return False
         return True
 
     # Cancellation, which works as in asyncio
 
     @property
-    def _pending_cancel(self) -> float:
+    def _pending_cancel_number(self) -> float:
         """The number of the CANCEL entry that has yet to be delivered, or infinity."""
         requests = self.journal.cancel_requests
         if not requests:
@@ -197,7 +200,7 @@ class StrictRun(Run):
 
     def _cancel(self) -> None:
         self.is_cancelled = True
-        self.replay.delivered = max(self.replay.delivered, self.journal.cancel_requests[0])
+        self.replay.last_delivered = max(self.replay.last_delivered, self.journal.cancel_requests[0])
         self.is_root_cancelled = self.root.cancel()
 
     @property
@@ -206,7 +209,7 @@ class StrictRun(Run):
 
     @property
     def _must_cancel_children(self) -> bool:
-        return self.is_cancelled and not self.journal.cancelling
+        return self.is_cancelled and not self.journal.cancelling_at
 
     @property
     def is_finished(self) -> bool:
@@ -214,20 +217,22 @@ class StrictRun(Run):
 
     def _start_actions(self) -> None:
         """Start the ready actions. After a cancellation, first cancel the children, once none is still starting."""
-        self._starting_children = [want for want in self._starting_children if want.task in self._actions.steps]
+        self._starting_children = [
+            request for request in self._starting_children if request.task in self._actions.running_steps
+        ]
         may_cancel_children = not self._starting_children and not self._is_cancelling_children
         if self._must_cancel_children and may_cancel_children:
             self._is_cancelling_children = True
-            self._actions.start(self.cancel_children, self._actions.writes, copy_context())
-        self._actions.start_ready(self._may_start)
+            self._actions.start(self.cancel_children, self._actions.running_writes, copy_context())
+        self._actions.start_ready(self._admit_action)
 
-    def _may_start(self, want: Want) -> bool:
+    def _admit_action(self, request: EntryRequest) -> bool:
         """Return whether an action may start. A child that may is added to `_starting_children`."""
-        if not super()._may_start(want):
+        if not self._may_start(request):
             return False
         # A child that the compensation starts must not be among those that are cancelled.
-        if want.is_effect and self._must_cancel_children:
+        if request.is_effect and self._must_cancel_children:
             return False
-        if want.operation.kind == "child":
-            self._starting_children.append(want)
+        if request.operation.kind == "child":
+            self._starting_children.append(request)
         return True

@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 
 from kvstore.tasks import TaskCancelled, current
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.journal import Kind
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted
