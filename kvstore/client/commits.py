@@ -1,16 +1,21 @@
-"""Translates a transaction into the oldest request that can carry it, so that etcd and older members can serve it.
+"""Sends a transaction through the oldest RPC that can carry it, so that etcd and older members can serve it.
 
-only etcd's operations     KV.Txn
-TTLs or increments         Keys.Txn
-tasks                      Tasks.Submit or Tasks.Complete, with one of those two txns inside
+    The transaction has        RPC             Request
+    only etcd's operations     KV.Txn          TxnRequest
+    TTLs or increments         Keys.Txn        KeysTxnRequest
+    tasks to submit            Tasks.Submit    the tasks, and one of those two requests for the other operations
+
+Tasks.Complete embeds a transaction in the same way as Tasks.Submit. A cluster's *feature level* says which features all
+of its members support. The client checks the level first, because an older member would ignore an unknown field.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from kvstore.client import tracing, txn
+from kvstore.client import tracing
+from kvstore.client import txn as ops
 from kvstore.client.calls import Calls
 from kvstore.client.errors import Unimplemented
 from kvstore.client.task_ids import is_generated, warn_if_reused
@@ -24,99 +29,110 @@ from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, 
 
 T = TypeVar("T")
 
+_ANY_LEVEL: Final = 0
+
 
 async def commit(
     calls: Calls,
     when: Sequence[Compare],
-    then: Sequence[txn.Operation],
-    otherwise: Sequence[txn.AnyRequest],
+    then: Sequence[ops.Operation],
+    otherwise: Sequence[ops.AnyRequest],
     idempotency_key: str | None,
     timeout: float | None,
 ) -> TxnResult:
     """Build and send the request for `Client.txn`."""
     then = list(then)
-    operations, tasks = split_tasks(then)
-    request = txn.txn(when, operations, otherwise)
-    await require_features(calls, tasks, request, timeout)
+    key_operations, tasks = split_tasks(then)
+    transaction = ops.txn(when, key_operations, otherwise)  # a KeysTxnRequest only if an operation needs that
+    await require_features(calls, tasks, transaction, timeout)
     if tasks:
-        response = await _submit(calls, tasks, request, idempotency_key, timeout)
+        response = await _submit_with_transaction(calls, tasks, transaction, idempotency_key, timeout)
         return _result_with_tasks(then, response)
 
-    send: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
-    if txn.reads_only(request):
-        send = calls.read
-    if isinstance(request, KeysTxnRequest) and keeps_ttl(request):
+    if isinstance(transaction, KeysTxnRequest) and keeps_ttl(transaction):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
 
-    with tracing.sending(request, calls, has_own_key=idempotency_key is not None):
-        if isinstance(request, KeysTxnRequest):
-            return TxnResult.of(await of_keys_service(send(lambda e: e.keys.Txn, request, timeout)))
-        return TxnResult.of(await send(lambda e: e.kv.Txn, request, timeout))
+    send: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
+    if ops.reads_only(transaction):
+        send = calls.read  # a read is safe to retry without an idempotency key
+
+    with tracing.sending(transaction, calls, has_own_key=idempotency_key is not None):
+        if isinstance(transaction, KeysTxnRequest):
+            call = with_upgrade_hint(send(lambda e: e.keys.Txn, transaction, timeout))
+        else:
+            call = send(lambda e: e.kv.Txn, transaction, timeout)
+        return TxnResult.of(await call)
 
 
-async def _submit(
+async def _submit_with_transaction(
     calls: Calls, tasks: Sequence[Task], transaction: AnyTxn, idempotency_key: str | None, timeout: float | None
 ) -> TaskSubmitResponse:
+    """Submit the tasks if the transaction's comparisons hold. A task that exists already is skipped."""
     await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
     request = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(transaction))
     for task in request.tasks:
         if idempotency_key and is_generated(task.id):
-            task.id = ""  # let the cluster choose the id, so that a repeated request is identical
+            # A program that repeats the call generates new ids, but the same key requires an identical request.
+            task.ClearField("id")  # the cluster then chooses the id
 
     with tracing.sending(request, calls, has_own_key=idempotency_key is not None):
         response = await calls.mutate(lambda e: e.tasks.Submit, request, timeout, key=idempotency_key)
 
-    has_succeeded = response.txn.succeeded or response.keys_txn.succeeded
+    has_succeeded = response.txn.succeeded or response.keys_txn.succeeded  # only one of the two fields is set
     if has_succeeded and response.duplicates:
-        warn_if_reused(request.tasks[position] for position in response.duplicates)
+        warn_if_reused(request.tasks[task_index] for task_index in response.duplicates)
     return response
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
-    """Raise `UpgradeRequired` if older members would ignore an option of the tasks, or would not know a signal."""
-    level, feature = newest_option(tasks)
-    if level < levels.WORKFLOWS and has_signals(request):
-        level = levels.WORKFLOWS
-        feature = "signals"
-    if level:
-        await calls.require_level(level, feature, timeout)
+    """Raise `UpgradeRequired` if the cluster is too old for an option of the tasks, or for a signal in `request`."""
+    needed_level, feature_name = newest_option(tasks)  # such as (levels.WORKFLOWS, "workflows")
+    if needed_level < levels.WORKFLOWS and has_signals(request):
+        needed_level = levels.WORKFLOWS
+        feature_name = "signals"
+    if needed_level != _ANY_LEVEL:
+        await calls.require_level(needed_level, feature_name, timeout)
 
 
 def split_tasks(
-    operations: Iterable[txn.Operation], tasks: Iterable[Task] = ()
-) -> tuple[list[txn.AnyRequest], list[Task]]:
-    """Return the operations that are not tasks, and the tasks from both `operations` and `tasks`."""
-    requests: list[txn.AnyRequest] = []
-    all_tasks: list[Task] = []
+    operations: Iterable[ops.Operation], extra_tasks: Iterable[Task] = ()
+) -> tuple[list[ops.AnyRequest], list[Task]]:
+    """Return the operations that are not tasks, and the tasks of both arguments. None counts as empty."""
+    requests: list[ops.AnyRequest] = []
+    tasks: list[Task] = []
     for operation in operations or ():
         if isinstance(operation, Task):
-            all_tasks.append(operation)
+            tasks.append(operation)
         else:
             requests.append(operation)
-    all_tasks += map(txn.submit, tasks or ())
-    return requests, all_tasks
+    tasks += map(ops.submit, extra_tasks or ())  # checks that each is a task
+    return requests, tasks
 
 
-def _result_with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse) -> TxnResult:
-    """Return the transaction's result, with a `SubmitResult` at the position of each task in `then`."""
+def _result_with_tasks(then: Sequence[ops.Operation], response: TaskSubmitResponse) -> TxnResult:
+    """Return the transaction's result, with a `SubmitResult` at the position of each task in `then`.
+
+    For [put, task, get], the cluster returns the responses to [put, get], and the task's id in a separate list.
+    """
     result = txn_result(response)
     assert result is not None
     if not result.succeeded:
         return result
 
-    duplicates = set(response.duplicates)
-    task_ids = enumerate(response.ids)
+    task_positions = [position for position, operation in enumerate(then) if isinstance(operation, Task)]
+    duplicate_indexes = set(response.duplicates)
     responses = list(result.responses)
-    for position, operation in enumerate(then):
-        if isinstance(operation, Task):
-            number, task_id = next(task_ids)
-            responses.insert(position, SubmitResult(result.header, task_id, number in duplicates))
+    for task_index, position in enumerate(task_positions):
+        is_duplicate = task_index in duplicate_indexes
+        responses.insert(position, SubmitResult(result.header, response.ids[task_index], is_duplicate))
     return replace(result, responses=tuple(responses))
 
 
 def txn_field(request: AnyTxn | None) -> dict[str, Any]:
-    """Return the txn as a keyword argument, `txn` or `keys_txn`, for a task's submit or complete request."""
-    return {"keys_txn" if isinstance(request, KeysTxnRequest) else "txn": request}
+    """Return the keyword argument that embeds a transaction in a TaskSubmitRequest or a TaskCompleteRequest."""
+    if isinstance(request, KeysTxnRequest):
+        return {"keys_txn": request}
+    return {"txn": request}
 
 
 def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult | None:
@@ -130,7 +146,7 @@ def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult
     return TxnResult(Header.of(response.header), result.succeeded, result.responses)
 
 
-async def of_keys_service(call: Awaitable[T]) -> T:
+async def with_upgrade_hint(call: Awaitable[T]) -> T:
     """Await a call of the Keys service. If the server lacks that service, raise an error that explains why."""
     try:
         return await call

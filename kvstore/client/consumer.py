@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
 from types import TracebackType
 from typing import Final, Self, final
 
@@ -38,7 +37,7 @@ from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.options import PREFETCH, OnGap, SubscriptionOptions, check_on_gap, subscription_request
 from kvstore.client.topics.spans import ConsumerSpans
-from kvstore.client.topics.throttling import until_admitted
+from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.client.types import Message
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
@@ -70,6 +69,11 @@ Parked = DeadLetter  # the former name
 parked = dead_letters  # the former name
 
 
+def _may_be_forgotten(sent_at: float | None) -> bool:
+    """Return whether a `done` was sent so long ago that the cluster would no longer recognize its retry."""
+    return sent_at is not None and time.monotonic() - sent_at > REMEMBERED_SECONDS
+
+
 @final
 class Consumer:
     """A consumer in a consumer group, returned by `Client.consume`. Iterate over it once to receive each `Message`.
@@ -97,7 +101,7 @@ class Consumer:
         self._timeout = timeout  # seconds to wait when entering and exiting
         self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
         self._unsent_acks: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
-        self._flushing: asyncio.Task[None] | None = None
+        self._ack_sender: asyncio.Task[None] | None = None
         # These two let the consumer warn of a `done` or a `failed` for a message that is already acknowledged.
         self._done_digests: deque[int] = deque(maxlen=REMEMBERED_MAX)
         self._sent_ack_tokens: deque[int] = deque(maxlen=REMEMBERED_MAX)
@@ -106,7 +110,7 @@ class Consumer:
     async def __aenter__(self) -> Self:
         has_source = self._request.subscription.key or self._request.subscription.pattern
         if has_source:  # without keys or a topic, the consumer can only join a group that exists
-            await until_admitted(partial(self._tasks.set_subscription, self._request))
+            await retry_rate_limited(partial(self._tasks.set_subscription, self._request))
         await self._inbox.open(self._timeout)
         return self
 
@@ -115,13 +119,13 @@ class Consumer:
     ) -> None:
         """Send pending acknowledgements, and return the other messages to the group."""
         self._spans.close(error)
-        if self._flushing is not None:
+        if self._ack_sender is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._timeout):
-                    await self._flushing
+                    await self._ack_sender
         await self._inbox.close(failure_of(error))
         if error is None:
-            self._inbox.check()  # raises an error of the background tasks
+            self._inbox.raise_background_error()
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self._spans.around_async(self._messages())
@@ -143,8 +147,8 @@ class Consumer:
         message = await self._inbox.next()
         # Send pending acknowledgements before delivering this message. Otherwise, if this message crashes the process,
         # the cluster could blame the crash on messages that were already handled.
-        if self._flushing is not None and self._inbox.is_start_stored:
-            await asyncio.wait([self._flushing])
+        if self._ack_sender is not None and self._inbox.is_start_stored:
+            await asyncio.wait([self._ack_sender])
         return message
 
     async def done(
@@ -168,25 +172,27 @@ class Consumer:
         encoded_writes = [operation.SerializeToString() for operation in (*writes, *tasks)]
         digest = hash((message.token, *encoded_writes))  # tells an exact repeat of this call from one with other writes
         was_assigned = self.has(message)
+
         failures = 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
-        uncertain_since = inf  # when the first try that may have committed began; infinite while there is none
+        uncertain_since: float | None = None  # when the first try began whose response was lost
         while True:
             began = time.monotonic()
             try:
-                outcome = await self._inbox.settle([message.token], until_admitted(complete))
+                outcome = await self._inbox.await_acknowledgement([message.token], retry_rate_limited(complete))
                 break
-            except StaleAttempt:
+            except StaleAttempt:  # the message is no longer assigned to this consumer
                 self._inbox.forget(message.token)
-                if encoded_writes and time.monotonic() - uncertain_since > REMEMBERED_SECONDS:
+                if encoded_writes and _may_be_forgotten(uncertain_since):
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
             except Unavailable as error:  # the outcome is unknown, and retrying is idempotent
-                self._inbox.check_client()  # raises if the client has been closed
-                if error.outcome_unknown:
-                    uncertain_since = min(uncertain_since, began)
+                self._inbox.raise_if_client_closed()
+                if error.outcome_unknown and uncertain_since is None:
+                    uncertain_since = began
                 failures = count_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
+
         if outcome.completed:
             self._inbox.forget(message.token)
             self._sent_ack_tokens.append(message.token)
@@ -202,20 +208,20 @@ class Consumer:
         If this consumer crashes before the batch is sent, the message is redelivered. If the cluster rejects a batch
         permanently, the error is raised by the next `ack`, the next iteration, or the end of the `with` block.
         """
-        self._inbox.check()
-        self._inbox.handled(message.token)
+        self._inbox.raise_background_error()
+        self._inbox.mark_handled(message.token)
         self._unsent_acks.append((message.task, message.token))
-        if self._flushing is None:
-            self._flushing = asyncio.create_task(self._flush_acks())
+        if self._ack_sender is None:
+            self._ack_sender = asyncio.create_task(self._send_acks())
 
-    async def _flush_acks(self) -> None:
+    async def _send_acks(self) -> None:
         try:
             while batch := self._unsent_acks[:ACKS_MAX]:
                 try:
                     complete = partial(self._tasks.complete_many, batch)
-                    await self._inbox.settle([token for _, token in batch], until_admitted(complete))
+                    await self._inbox.await_acknowledgement([token for _, token in batch], retry_rate_limited(complete))
                 except (Unavailable, Overloaded, ResponseDropped, DataLoss) as error:
-                    self._inbox.check_client()
+                    self._inbox.raise_if_client_closed()
                     log.warning("could not acknowledge messages; retrying", reason=error.message)
                     await asyncio.sleep(REFUSED_SECONDS)
                     continue
@@ -225,13 +231,13 @@ class Consumer:
                     self._sent_ack_tokens.append(token)
         except ClientError as error:
             self._unsent_acks.clear()
-            self._inbox.interrupt(error)
+            self._inbox.set_background_error(error)
         finally:
-            self._flushing = None
+            self._ack_sender = None
 
     def has(self, message: Message) -> bool:
         """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
-        return self._inbox.has(message.token)
+        return self._inbox.is_assigned(message.token)
 
     async def failed(
         self, message: Message, error: str | BaseException, *, final: bool = False, delay: Duration | None = None

@@ -118,10 +118,12 @@ class KeepAlive:
     # ---- called by LeaseHub ----
 
     def ask(self) -> None:
+        # Send a renewal.
         self._sent_at = _now()
         self._hub.send(self.lease)
 
     def answered(self, message: rpc_pb2.LeaseKeepAliveResponse) -> None:
+        # Handle the response to a renewal, and schedule the next renewal.
         ttl = message.TTL
         if not ttl:  # a TTL of 0 means that the lease does not exist
             self.lose(NotFound(LEASE_NOT_FOUND.message))
@@ -166,30 +168,31 @@ class LeaseHub:
     def __init__(self, pool: EndpointPool, dial_timeout: float) -> None:
         self._pool = pool
         self._dial_timeout = dial_timeout
-        self._kept: dict[int, list[KeepAlive]] = defaultdict(list)  # by lease id
+        self._by_lease: dict[int, list[KeepAlive]] = defaultdict(list)
         self._outbox: asyncio.Queue[int] | None = None  # the leases to renew; None while there is no stream
         self._task: asyncio.Task[None] | None = None
         self._waited_seconds = 0.0  # seconds without a response while a renewal is pending
-        self._was_overdue = False  # a stream has been given up since the last response
+        self._has_new_response = False  # a response has arrived since the last poll
+        self._has_abandoned_stream = False  # a stream has been given up since the last response
         self.resumption = Resumption(pool, is_urgent=True)
 
     def add(self, keep_alive: KeepAlive) -> None:
-        self._kept[keep_alive.lease].append(keep_alive)
+        self._by_lease[keep_alive.lease].append(keep_alive)
         if self._outbox is not None:
             keep_alive.ask()
         if self._task is None:
-            self._was_overdue = False
+            self._has_abandoned_stream = False
             self.resumption = Resumption(self._pool, is_urgent=True)
             self._task = asyncio.create_task(self._run(), name="lease stream")
-            self._task.add_done_callback(self._ended)
+            self._task.add_done_callback(self._report_crash)
 
     def remove(self, keep_alive: KeepAlive) -> None:
-        same_lease = self._kept.get(keep_alive.lease, [])
+        same_lease = self._by_lease.get(keep_alive.lease, [])
         if keep_alive in same_lease:
             same_lease.remove(keep_alive)
         if not same_lease:
-            self._kept.pop(keep_alive.lease, None)
-        if not self._kept and self._task is not None:
+            self._by_lease.pop(keep_alive.lease, None)
+        if not self._by_lease and self._task is not None:
             self._task.cancel()
             self._task = self._outbox = None
 
@@ -199,16 +202,16 @@ class LeaseHub:
 
     async def close(self) -> None:
         task = self._task
-        for keep_alive in self._all():
+        for keep_alive in self._keep_alives():
             keep_alive.lose(Unavailable("the client was closed"))
         if task is not None:
             with suppress(asyncio.CancelledError):
                 await task
 
-    def _all(self) -> list[KeepAlive]:
-        return [keep_alive for same_lease in self._kept.values() for keep_alive in same_lease]
+    def _keep_alives(self) -> list[KeepAlive]:
+        return [keep_alive for same_lease in self._by_lease.values() for keep_alive in same_lease]
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _report_crash(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
             return
         error = task.exception()
@@ -217,21 +220,22 @@ class LeaseHub:
 
     def _fail_all(self, error: ClientError) -> None:
         self._task = None
-        for keep_alive in self._all():
+        for keep_alive in self._keep_alives():
             keep_alive.lose(error)
 
     async def _run(self) -> None:
-        permanent_error = await self.resumption.run(self._follow, self._dial_timeout)
+        permanent_error = await self.resumption.run(self._run_stream, self._dial_timeout)
         self._fail_all(permanent_error)
 
-    async def _follow(self, endpoint: Endpoint) -> None:
+    async def _run_stream(self, endpoint: Endpoint) -> None:
         """Keep all leases alive on one stream until it ends."""
         outbox = self._outbox = asyncio.Queue()
-        for keep_alive in self._all():
+        for keep_alive in self._keep_alives():
             keep_alive.ask()
 
         call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=self.resumption.metadata)
         self._waited_seconds = 0.0
+        self._has_new_response = False
         reading = asyncio.create_task(self._read(call))
         try:
             while True:
@@ -241,7 +245,7 @@ class LeaseHub:
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
                 is_overdue = self._count_poll()
                 if is_overdue:
-                    self._was_overdue = True
+                    self._has_abandoned_stream = True
                     self.resumption.avoid(endpoint)
                     raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
         finally:
@@ -253,10 +257,10 @@ class LeaseHub:
     async def _read(self, call: Any) -> None:
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
-                self._waited_seconds = -POLL_SECONDS  # the next poll brings it to 0, so this interval does not count
-                self._was_overdue = False
+                self._has_new_response = True
+                self._has_abandoned_stream = False
                 self.resumption.succeeded()
-                for keep_alive in list(self._kept.get(message.ID, ())):
+                for keep_alive in list(self._by_lease.get(message.ID, ())):
                     keep_alive.answered(message)
 
     def _count_poll(self) -> bool:
@@ -265,18 +269,21 @@ class LeaseHub:
         The wait counts from the last response for any lease, so the client stays with a member that is busy. It is
         counted in polls, because a clock would also advance while the program blocks its own event loop.
         """
-        self._waited_seconds += POLL_SECONDS
-        if self._waited_seconds == 0:  # a response has arrived during this interval
+        if self._has_new_response:
+            self._has_new_response = False
+            self._waited_seconds = 0.0
             return False
-        timeouts = [keep_alive.patience for keep_alive in self._all() if keep_alive.waits]
-        if not timeouts:
+
+        self._waited_seconds += POLL_SECONDS
+        response_timeouts = [keep_alive.patience for keep_alive in self._keep_alives() if keep_alive.waits]
+        if not response_timeouts:
             self._waited_seconds = 0.0
             return False
 
         # If the next member is alive but late too, all may be overloaded, and moving on as quickly would renew nothing.
-        may_be_overload = self._was_overdue and self.resumption.has_responded
+        may_be_overload = self._has_abandoned_stream and self.resumption.has_responded
         factor = 2 if may_be_overload else 1
-        return self._waited_seconds >= factor * min(timeouts)
+        return self._waited_seconds >= factor * min(response_timeouts)
 
 
 async def _requests(outbox: asyncio.Queue[int]) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:

@@ -7,7 +7,7 @@ from typing import Any, Final, Unpack, cast
 from kvstore.client import txn as ops
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import commit, of_keys_service
+from kvstore.client.commits import commit, with_upgrade_hint
 from kvstore.client.durations import Duration
 from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
@@ -113,7 +113,7 @@ class KeyCalls:
             if keep_ttl:
                 await self._calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
-            return PutResult.of(await of_keys_service(call))
+            return PutResult.of(await with_upgrade_hint(call))
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))
 
@@ -164,14 +164,14 @@ class KeyCalls:
     async def _increment(
         self, request: keys_pb2.IncrementRequest, key: str | None, timeout: float | None = None
     ) -> keys_pb2.IncrementResponse:
-        return await of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
+        return await with_upgrade_hint(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.
 
         key: the key. Its lease, if it has one, is not considered.
         """
-        response = await of_keys_service(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
+        response = await with_upgrade_hint(self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(key), timeout))
         return TtlResult.of(response).ttl
 
     async def find_ttl(self, prefix: Bytes, *, timeout: float | None = None) -> bytes | None:
@@ -198,7 +198,7 @@ class KeyCalls:
         """
         request = ops.expire(key, ttl)
         call = self._calls.mutate(lambda e: e.keys.Expire, request, timeout, idempotency_key)
-        return (await of_keys_service(call)).exists
+        return (await with_upgrade_hint(call)).exists
 
     async def txn(
         self,

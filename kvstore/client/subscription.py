@@ -37,7 +37,7 @@ from kvstore.client.topics.ordered.subscriber import UNREGISTERED, Subscriber
 from kvstore.client.topics.ordered.turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.spans import ConsumerSpans
-from kvstore.client.topics.throttling import until_admitted
+from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
@@ -94,15 +94,15 @@ class Subscription:
         )
         # The cluster resolves a topic to a key range only for registered subscriptions, so resolve it here.
         if topic:
-            source = self._request.subscription
+            subscription = self._request.subscription
             try:
-                source.key, source.range_end = key_range(
-                    pattern_prefix(source.pattern), range_end=None, prefix=True, from_key=False
+                subscription.key, subscription.range_end = key_range(
+                    pattern_prefix(subscription.pattern), range_end=None, prefix=True, from_key=False
                 )
             except ValueError as error:
                 raise InvalidOption(str(error)) from None
 
-        self._has_keys = bool(topic or key or prefix)
+        self._names_keys_or_topic = bool(topic or key or prefix)
         self._calls = calls
         self._tasks = task_calls
         self._name = name
@@ -136,11 +136,11 @@ class Subscription:
         await self._leave(failure_of(error))
 
         # Raise an error of a background commit. After a takeover or an outage, the changes are simply delivered again.
-        refusal = self._subscriber.turn.error
-        if error is not None or refusal is None:
+        background_error = self._subscriber.turn.error
+        if error is not None or background_error is None:
             return
-        if not isinstance(refusal, SessionExpired | Unavailable):
-            raise refusal
+        if not isinstance(background_error, SessionExpired | Unavailable):
+            raise background_error
 
     async def _leave(self, failure: str) -> None:
         """Release the lock and the lease. Unless `failure` is empty, the change being handled fails with that text."""
@@ -159,11 +159,11 @@ class Subscription:
 
     async def _register(self) -> None:
         """Create the subscription unless it exists. Without a topic or keys, a new subscription reads all keys."""
-        if not self._has_keys:
+        if not self._names_keys_or_topic:
             with suppress(NotFound):
-                self._is_registered = await self._open(self._request_without_keys()) is not None
+                self._is_registered = await self._get_or_create(self._request_without_keys()) is not None
         if not self._is_registered:
-            self._is_registered = await self._open(self._request) is not None
+            self._is_registered = await self._get_or_create(self._request) is not None
         if self._request.subscription.HasField("retries") and not self._is_registered:
             raise Unimplemented(UNREGISTERED)
 
@@ -174,7 +174,7 @@ class Subscription:
         request.subscription.key = request.subscription.range_end = b""
         return request
 
-    async def _open(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
+    async def _get_or_create(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
         """Register the subscription and return the stored version.
 
         Return None if the name is too long or unprintable, or if the cluster does not support registration.
@@ -182,7 +182,7 @@ class Subscription:
         if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
             return None
         try:
-            response = await until_admitted(
+            response = await retry_rate_limited(
                 partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, timeout=None)
             )
         except Unimplemented:
@@ -220,21 +220,21 @@ class Subscription:
     async def _take_turn(self) -> None:
         """Wait for the lock, and then read the subscription, which may have changed meanwhile."""
         request = self._request
-        is_first = self._active is None
+        is_first_turn = self._active is None
         turn = await self._wait_for_turn()
 
         registration = await self._session.retry(self._read_registration)
-        had_offset = not is_first and self._subscriber.turn.offset != NO_OFFSET
+        had_offset = not is_first_turn and self._subscriber.turn.committed_offset != NO_OFFSET
         if registration is not None:
             request = pb.TaskSetSubscriptionRequest()
             request.CopyFrom(self._request)
             request.subscription.CopyFrom(registration)
-        elif had_offset and turn.offset == NO_OFFSET:
+        elif had_offset and turn.committed_offset == NO_OFFSET:
             # Without a registration, only the missing offset shows a deletion.
             raise NotFound("the subscription has been deleted")
-        if turn.offset == NO_OFFSET and request.only_new:
-            await turn.advance((turn.first_revision, END_OF_REVISION))  # skip all existing changes
-        self._active = Subscriber(self._calls, self._tasks, turn, request, is_first=is_first)
+        if turn.committed_offset == NO_OFFSET and request.only_new:
+            await turn.advance((turn.start_revision, END_OF_REVISION))  # skip all existing changes
+        self._active = Subscriber(self._calls, self._tasks, turn, request, is_first_turn=is_first_turn)
         await self._active.open()
 
     async def _read_registration(self) -> pb.Subscription | None:
@@ -242,7 +242,7 @@ class Subscription:
         if not self._is_registered:
             return None
         try:
-            return await self._open(
+            return await self._get_or_create(
                 pb.TaskSetSubscriptionRequest(subscription=pb.Subscription(name=self._name), keep=True)
             )
         except NotFound:
@@ -286,15 +286,15 @@ class Subscription:
                 break
 
             # This subscriber has lost or released the lock.
-            self._raise_error()
+            self._raise_background_error()
             await self._subscriber.close()
-            await self._subscriber.turn.pass_on()  # raises if another subscriber has taken over
+            await self._subscriber.turn.prepare_next_turn()  # raises if another subscriber has taken over
             await self._take_turn()
         if isinstance(item, MessagesPruned):
-            return PendingGap(item, self._on_gap, partial(self._subscriber.pass_gap, item))
+            return PendingGap(item, self._on_gap, partial(self._subscriber.skip_gap, item))
         return item
 
-    def _raise_error(self) -> None:
+    def _raise_background_error(self) -> None:
         if self._subscriber.turn.error is not None:
             raise self._subscriber.turn.error
 
@@ -317,7 +317,7 @@ class Subscription:
         earlier change, passing any raises `ValueError`.
         """
         writes, tasks = split_tasks(operations, tasks)
-        return await self._subscriber.done(self._subscriber.own(change), writes, compares, tasks)
+        return await self._subscriber.done(self._subscriber.validated_change(change), writes, compares, tasks)
 
     async def ack(self, change: Change | Message) -> None:
         """Advance the offset past a change without waiting for the cluster. Commits are batched.
@@ -326,12 +326,12 @@ class Subscription:
         commit, the next `ack`, the next iteration or the end of the block raises the error.
         """
         if self._active is None or not self._active.try_ack(change):
-            self._raise_error()
-            await self._subscriber.ack(self._subscriber.own(change))
+            self._raise_background_error()
+            await self._subscriber.ack(self._subscriber.validated_change(change))
 
     def has(self, change: Change | Message) -> bool:
         """Return whether `done` can still commit the change, as far as this subscriber knows."""
-        return self._subscriber.has(self._subscriber.own(change))
+        return self._subscriber.awaits_commit(self._subscriber.validated_change(change))
 
     async def failed(
         self,
@@ -348,7 +348,7 @@ class Subscription:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        delivered = self._subscriber.own(change)
+        delivered = self._subscriber.validated_change(change)
         if self._subscriber.is_acknowledged(delivered):
             warn(FAILED_TOO_LATE)
         self._spans.failed(delivered, error)

@@ -276,7 +276,7 @@ class _Consuming(BlockingContext[_C]):
         try:
             super().__exit__(*error)
         finally:
-            self._target._spans.leave()  # the loop's thread has only a copy of this thread's trace context
+            self._target._spans.restore_context()  # the loop's thread has only a copy of this thread's trace context
 
 
 class SyncSubscription(_Consuming[Subscription]):

@@ -18,12 +18,12 @@ _ASYNCIO_FOLDER: Final = os.path.dirname(asyncio.__file__) + os.sep
 
 def stored_error(error: BaseException) -> str:
     """Return a traceback without the frames of kvstore and asyncio. If it is too long, whole frames are left out."""
-    parts, summary = _format(error, hidden=(_KVSTORE_FOLDER, _ASYNCIO_FOLDER))
+    parts, exception_line = _format(error, hidden=(_KVSTORE_FOLDER, _ASYNCIO_FOLDER))
     blocks = _join_frames(parts)
     if sum(map(len, blocks)) <= ERROR_LENGTH_MAX:
         return "".join(blocks)
 
-    kept = _most_important(blocks, summary)
+    kept = _blocks_to_keep(blocks, exception_line)
     text = ""
     for index, block in enumerate(blocks):
         if index in kept:
@@ -52,12 +52,12 @@ def _join_frames(parts: list[str]) -> list[str]:
     return blocks
 
 
-def _most_important(blocks: list[str], summary: str) -> set[int]:
+def _blocks_to_keep(blocks: list[str], exception_line: str) -> set[int]:
     """Return the indexes of the blocks that fit: the exception's line, some outermost frames, and the innermost."""
     indexes = range(len(blocks))
-    mentions = [index for index in indexes if summary[:SUMMARY_LENGTH] in blocks[index]]
-    summary_index = max(mentions, default=indexes[-1])
-    kept = {summary_index}
+    mentions = [index for index in indexes if exception_line[:SUMMARY_LENGTH] in blocks[index]]
+    exception_index = max(mentions, default=indexes[-1])
+    kept = {exception_index}
 
     def keep(order: Iterable[int], room: int) -> int:
         """Keep blocks until one does not fit, and return their length."""
@@ -71,8 +71,8 @@ def _most_important(blocks: list[str], summary: str) -> set[int]:
             length += len(blocks[index])
         return length
 
-    # A gap may lie on each side of the summary.
-    room = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[summary_index])
+    # A gap may lie on each side of the exception's line.
+    room = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[exception_index])
     outermost_length = keep(indexes, room=ERROR_LENGTH_MAX // 5)
     keep(reversed(indexes), room=room - outermost_length)
     return kept
@@ -84,13 +84,13 @@ def _format(error: BaseException, hidden: tuple[str, ...]) -> tuple[list[str], s
         traceback = TracebackException.from_exception(error, compact=True)
         _hide_frames(traceback, hidden)
         # A SyntaxError begins with indented lines that show the source.
-        summary = next(line for line in traceback.format_exception_only() if not line.startswith(" "))
+        exception_line = next(line for line in traceback.format_exception_only() if not line.startswith(" "))
         parts = list(traceback.format())
     except BaseException:  # formatting runs the exception's own code
-        summary = f"{type(error).__name__}: <cannot be formatted>\n"
-        parts = [*format_tb(error.__traceback__), summary]
+        exception_line = f"{type(error).__name__}: <cannot be formatted>\n"
+        parts = [*format_tb(error.__traceback__), exception_line]
 
-    first_line, _, _ = summary.partition("\n")
+    first_line, _, _ = exception_line.partition("\n")
     return [_storable(part) for part in parts], _storable(first_line)
 
 

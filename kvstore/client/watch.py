@@ -79,7 +79,7 @@ class Watch:
         self._arrived = asyncio.Event()
         self._buffer: deque[WatchResponse] = deque()
         self._fragments: list[kv_pb2.Event] = []
-        self._buffered = 0  # events in the buffer; a response without events counts as one
+        self._buffered_events = 0  # events in the buffer; a response without events counts as one
         self._paused = False
         self.was_permitted = False  # a member has created it, and none has refused it since
         self._is_entered = False
@@ -135,8 +135,8 @@ class Watch:
             await self._arrived.wait()
 
         response = self._buffer.popleft()
-        self._buffered -= max(1, len(response.events))
-        has_room = self._buffered <= BUFFERED_EVENTS_MAX // 2
+        self._buffered_events -= max(1, len(response.events))
+        has_room = self._buffered_events <= BUFFERED_EVENTS_MAX // 2
         if self._paused and has_room and not self._closed:
             self._paused = False
             self._hub.resume(self)
@@ -191,9 +191,9 @@ class Watch:
         is_requested_progress = is_progress and self._request.progress_notify
         if events or is_requested_progress:
             self._buffer.append(WatchResponse(Header.of(message.header), events))
-            self._buffered += max(1, len(events))
+            self._buffered_events += max(1, len(events))
             self._arrived.set()
-        self._paused = self._buffered >= BUFFERED_EVENTS_MAX
+        self._paused = self._buffered_events >= BUFFERED_EVENTS_MAX
         return not self._paused
 
 
@@ -237,7 +237,7 @@ class WatchHub:
         if self._task is None:
             self.resumption = Resumption(self._pool)
             self._task = asyncio.create_task(self._run(), name="watch stream")
-            self._task.add_done_callback(self._ended)
+            self._task.add_done_callback(self._report_crash)
 
     def resume(self, watch: Watch) -> None:
         if self._stream is not None:
@@ -261,7 +261,7 @@ class WatchHub:
             with suppress(asyncio.CancelledError):
                 await task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _report_crash(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
             return
         error = task.exception()
@@ -269,10 +269,10 @@ class WatchHub:
             self._fail_all(ClientError(f"watch stream: {error}"))
 
     async def _run(self) -> None:
-        permanent_error = await self.resumption.run(self._follow, self._dial_timeout)
+        permanent_error = await self.resumption.run(self._run_stream, self._dial_timeout)
         self._fail_all(permanent_error)
 
-    async def _follow(self, endpoint: Endpoint) -> None:
+    async def _run_stream(self, endpoint: Endpoint) -> None:
         """Run all watches on one stream until it ends."""
         stream = self._stream = _Stream()
         for watch in self._watches:
@@ -283,15 +283,15 @@ class WatchHub:
         try:
             async with aclosing(self.resumption.messages(call)) as messages:
                 async for message in messages:
-                    self._received(stream, message)  # raises if the token was refused, which is no success
+                    self._dispatch(stream, message)  # raises if the token was refused, which is no success
                     self.resumption.succeeded()
         finally:
             if self._stream is stream:
                 self._stream = None
 
-    def _received(self, stream: _Stream, message: rpc_pb2.WatchResponse) -> None:
+    def _dispatch(self, stream: _Stream, message: rpc_pb2.WatchResponse) -> None:
         if message.created and stream.creating:
-            self._created(stream, stream.creating.popleft(), message)
+            self._handle_create_response(stream, stream.creating.popleft(), message)
         elif message.watch_id == EVERY_WATCH:
             for watch_id, watch in list(stream.by_id.items()):
                 has_room = watch.received(message)
@@ -301,14 +301,14 @@ class WatchHub:
             addressee = stream.by_id[message.watch_id]
             if message.canceled:
                 del stream.by_id[message.watch_id]
-                self._fail(addressee, _cancellation(message))
+                self._fail(addressee, _cancellation_error(message))
             elif not addressee.received(message):  # its buffer is full
                 stream.cancel(message.watch_id)
 
-    def _created(self, stream: _Stream, watch: Watch, message: rpc_pb2.WatchResponse) -> None:
+    def _handle_create_response(self, stream: _Stream, watch: Watch, message: rpc_pb2.WatchResponse) -> None:
         if message.canceled:
-            self._check_token(watch, _refusal(message.cancel_reason))
-            self._fail(watch, _cancellation(message))
+            self._reconnect_if_token_refused(watch, _parse_refusal(message.cancel_reason))
+            self._fail(watch, _cancellation_error(message))
         elif watch in self._watches:
             stream.by_id[message.watch_id] = watch
             watch.was_permitted = True
@@ -316,7 +316,7 @@ class WatchHub:
         else:  # the program has closed the watch meanwhile
             stream.cancel(message.watch_id)
 
-    def _check_token(self, watch: Watch, error: KvError) -> None:
+    def _reconnect_if_token_refused(self, watch: Watch, error: KvError) -> None:
         """Raise if the watch was refused for its token. The hub then logs in, and resumes on a new stream."""
         credentials = self._pool.credentials
         if credentials is None:
@@ -340,7 +340,7 @@ class WatchHub:
         self._task = None
 
 
-def _refusal(reason: str) -> KvError:
+def _parse_refusal(reason: str) -> KvError:
     """Parse the reason for a rejected watch, such as "rpc error: code = PermissionDenied desc = TEXT"."""
     head, _, text = reason.partition(" desc = ")
     name = head.removeprefix("rpc error: code = ")
@@ -348,7 +348,7 @@ def _refusal(reason: str) -> KvError:
     return KvError(codes.get(name, Code.UNKNOWN), text)
 
 
-def _cancellation(message: rpc_pb2.WatchResponse) -> ClientError:
+def _cancellation_error(message: rpc_pb2.WatchResponse) -> ClientError:
     if message.compact_revision:
         return Compacted(
             message.cancel_reason or "etcdserver: mvcc: required revision has been compacted",

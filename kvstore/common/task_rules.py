@@ -37,6 +37,7 @@ STATUS_BYTES_MAX: Final = 4 << 10  # a run's status is sent with each task of a 
 DROPPED_MAX: Final = 1000
 DROPPED_BYTES_MAX: Final = 4 << 20
 
+# A generated id is a time, in units of 256 nanoseconds, followed by 9 random bytes. Both are in hexadecimal.
 GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
 # How far the time in a generated id may be from the time at which it is used. Not recognizing an id is harmless.
 GENERATED_NS_MAX: Final = 3600 * 10**9
@@ -137,6 +138,8 @@ def needs_start(task: Task, is_suspect: bool) -> bool:
     """Whether the cluster must record an attempt's start before the worker runs it.
 
     Recording a start costs a log entry, so it is done only if a timeout or the count of attempts depends on it.
+
+    is_suspect: the task may have crashed an earlier worker.
     """
     if task.run_timeout_ms or task.heartbeat_timeout_ms:
         return True

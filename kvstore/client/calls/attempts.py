@@ -8,6 +8,14 @@
   is hedged only if probes show that its member hangs (hangs.py).
 - An unhealthy member may *divert* a call: it refuses the call, which moves on without a backoff (diversions.py).
 - A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
+
+A request passes through these methods of `Call`, from the outside in:
+
+    run                    chooses a member, and retries after a backoff
+    _send_hedged           starts a second `run` if the member is slow; skipped if the request must not be repeated
+    _await_attempt         converts a gRPC error, or records that the member works
+    _send_with_login       logs in and sends again if the token is refused
+    _send_once_or_twice    sends two copies while a member hangs behind a load balancer
 """
 
 import asyncio
@@ -51,11 +59,11 @@ _TIMEOUT_SECONDS_MAX: Final = 1e9
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 # Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
 # key, so they do not rule out that an earlier attempt was applied.
-_OUTCOME_CODES: Final = frozenset(
+_FINAL_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.FAILED_PRECONDITION}
 )
 # These errors have one of those codes, but also say nothing about an earlier attempt.
-_NOT_OUTCOMES: Final = frozenset(
+_NON_FINAL_ERRORS: Final = frozenset(
     {table.AUTH_FAILED, table.AUTH_OLD_REVISION, table.USER_EMPTY, table.NOT_SUPPORTED_FOR_LEARNER, KEY_OUT_OF_TIME}
 )
 
@@ -100,7 +108,7 @@ def trace_headers() -> Headers:
     return list(headers.items())
 
 
-def is_wrong_member(error: ClientError, pool: EndpointPool) -> bool:
+def is_refused_by_learner(error: ClientError, pool: EndpointPool) -> bool:
     """Return whether a learner has refused what another endpoint may serve."""
     return len(pool.endpoints) > 1 and KvError(error.code, error.message) == table.NOT_SUPPORTED_FOR_LEARNER
 
@@ -112,7 +120,7 @@ class Call(Generic[Q, R]):
     # If True, a failed login (as during an election) is retried until the deadline, not just for `dial_timeout`.
     waits_for_login = True
     is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
-    shares_time = True  # an attempt that is safe to repeat leaves half of the remaining time for the next member
+    saves_time_for_retry = True  # a repeatable attempt leaves half of the remaining time for the next member
     poll_seconds = POLL_SECONDS  # how often a slow attempt checks whether it can be hedged
     probe_seconds = 0.0  # while an attempt is slow, the minimum time between two probes of its member
 
@@ -132,8 +140,8 @@ class Call(Generic[Q, R]):
         self._loop = asyncio.get_running_loop()
         self._connected_at = self._loop.time()  # `dial_timeout` counts from this time
         self._deadline = self._connected_at + self._timeout
-        self._pending_at = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
-        self._hedges = 0
+        self._busy_endpoints = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
+        self._hedge_count = 0
         self._diversions = Diversions(pool)
 
     @classmethod
@@ -146,7 +154,7 @@ class Call(Generic[Q, R]):
             # Each attempt is already sent twice (`_send_pair`), so add no further copies of a read that may be large.
             hedges_max = balancer.HEDGES_MAX
             may_hedge = cls.is_prompt or issubclass(cls, Write)
-        else:
+        else:  # the only endpoint may still turn out to be a load balancer
             hedges_max = balancer.HEDGES_MAX
             may_hedge = pool.may_have_alternative
 
@@ -157,7 +165,7 @@ class Call(Generic[Q, R]):
     async def run(self, first_attempt: FirstAttempt[R] | None = None) -> R:
         """Make attempts until one has an outcome or the deadline has passed."""
         while True:
-            endpoint = self._pool.pick(self._pending_at) if first_attempt is None else first_attempt.endpoint
+            endpoint = self._pool.pick(self._busy_endpoints) if first_attempt is None else first_attempt.endpoint
             try:
                 if first_attempt is not None:
                     return await self._resume(first_attempt)
@@ -176,7 +184,7 @@ class Call(Generic[Q, R]):
 
     def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:
         """Avoid an endpoint that cannot serve the call, and restart `dial_timeout` if the connection itself works."""
-        if isinstance(error, Unavailable) or is_wrong_member(error, self._pool):
+        if isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool):
             self._pool.failed(endpoint)
 
         if not endpoint.is_connected:
@@ -188,10 +196,10 @@ class Call(Generic[Q, R]):
     async def _back_off(self, error: ClientError, endpoint: Endpoint) -> bool:
         """Wait until the next attempt is due. Returns False if there is to be none."""
         # After a diversion, spend at most a quarter of the remaining time on connecting to a healthier member.
-        is_diverted = await self._diversions.follow(error, endpoint, self._seconds_left / 4)
+        is_diverted = await self._diversions.move_if_diverted(error, endpoint, self._seconds_left / 4)
         wait: float | None = 0.0
         if not is_diverted or self._pool.is_closed:
-            wait = self._wait_after(error, endpoint)
+            wait = self._plan_retry(error, endpoint)
         if wait is None:
             return False
 
@@ -219,7 +227,7 @@ class Call(Generic[Q, R]):
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if not self.is_idempotent:
-            return self._send(endpoint, self._seconds_left)
+            return self._await_attempt(endpoint, self._seconds_left)
         return self._send_hedged(endpoint)
 
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
@@ -228,11 +236,13 @@ class Call(Generic[Q, R]):
         self._deadline = first_attempt.since + self._timeout
         if first_attempt.is_hedged:
             return self._send_hedged(first_attempt.endpoint, first_attempt)
-        return self._send(first_attempt.endpoint, self._seconds_left, first_attempt)
+        return self._await_attempt(first_attempt.endpoint, self._seconds_left, first_attempt)
 
-    async def _send(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None = None) -> R:
+    async def _await_attempt(
+        self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None = None
+    ) -> R:
         try:
-            response = await self._start(endpoint, seconds, first_attempt)
+            response = await self._send_with_login(endpoint, seconds, first_attempt)
         except rpc_error() as failure:
             raise self._on_rpc_error(failure, endpoint) from None
         self._pool.succeeded(endpoint)
@@ -241,25 +251,25 @@ class Call(Generic[Q, R]):
         return response
 
     async def _send_hedged(self, endpoint: Endpoint, first_attempt: FirstAttempt[R] | None = None) -> R:
-        """Like `_send`, but if the member is slow, continue with the other members in a second task."""
-        hedge_seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
-        attempt_seconds = self._time_for_member(self._seconds_left) if self.shares_time else self._seconds_left
+        """Like `_await_attempt`, but if the member is slow, continue with the other members in a second task."""
+        hedge_seconds = self.hedge_after(self._pool, self._timeout, self._hedge_count)
+        attempt_seconds = self._time_for_member(self._seconds_left) if self.saves_time_for_retry else self._seconds_left
         if hedge_seconds is None:
-            return await self._send(endpoint, attempt_seconds, first_attempt)
+            return await self._await_attempt(endpoint, attempt_seconds, first_attempt)
 
         since = self._loop.time() if first_attempt is None else first_attempt.since
         hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + hedge_seconds)
         try:
-            response = await self._send(endpoint, attempt_seconds, first_attempt)
+            response = await self._await_attempt(endpoint, attempt_seconds, first_attempt)
         except BaseException as error:
             # A hedge that gets the call's outcome first cancels this wait.
             has_hedge_won = hedge.stop_waiting()
             if hedge.task is None:  # no second attempt has begun
                 raise
-            may_hedge_succeed = isinstance(error, ClientError) and not self.is_outcome(error)
+            may_hedge_succeed = isinstance(error, ClientError) and not self.is_final_error(error)
             if not (has_hedge_won or may_hedge_succeed):
                 raise
-            self._pending_at -= {endpoint}
+            self._busy_endpoints -= {endpoint}
             return cast(R, await hedge.task)
         else:
             hedge.stop_waiting()
@@ -271,7 +281,7 @@ class Call(Generic[Q, R]):
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
         """Continue the call in a new task, or return None if a second attempt would not help now."""
         is_only_endpoint = len(self._pool.endpoints) == 1
-        free_endpoints = len(self._pool.endpoints) - len(self._pending_at) - 1  # `slow` is not free either
+        free_endpoints = len(self._pool.endpoints) - len(self._busy_endpoints) - 1  # `slow` is not free either
         if not is_only_endpoint and free_endpoints <= 0:
             return None
 
@@ -279,13 +289,13 @@ class Call(Generic[Q, R]):
         if needs_evidence and not self._pool.hangs_at(slow, self.probe_seconds):
             return None
 
-        self._hedges += 1
-        self._pending_at |= {slow}
+        self._hedge_count += 1
+        self._busy_endpoints |= {slow}
         self._pool.failed(slow)
-        self._abandon(slow)
+        self._note_unanswered_attempt(slow)
         return asyncio.create_task(self.run())
 
-    def is_outcome(self, error: BaseException) -> bool:
+    def is_final_error(self, error: BaseException) -> bool:
         """Return whether the error is the final result of the call, and not just the failure of one attempt."""
         if not isinstance(error, ClientError):
             return True
@@ -294,13 +304,15 @@ class Call(Generic[Q, R]):
         # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
         if error.reason_code == Reason.DELETE_TOO_LARGE:
             return False
-        if error.code not in _OUTCOME_CODES:
+        if error.code not in _FINAL_CODES:
             return False
         if error.outcome_unknown and not self.is_idempotent:
             return False
-        return KvError(error.code, error.message) not in _NOT_OUTCOMES
+        return KvError(error.code, error.message) not in _NON_FINAL_ERRORS
 
-    def _start(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None) -> Awaitable[R]:
+    def _send_with_login(
+        self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None
+    ) -> Awaitable[R]:
         """Send the request, unless `first_attempt` has sent it. If its token is refused, log in and send it again."""
         response = None if first_attempt is None else first_attempt.response
         if seconds <= 0 and response is None:
@@ -309,12 +321,12 @@ class Call(Generic[Q, R]):
         # Calls that round to the same millisecond share a timeout header, and repeated headers are much cheaper.
         seconds = ceil(1000 * seconds) / 1000
         if self._pool.credentials is not None:
-            return endpoint.call_with_login(partial(self._send_copies, endpoint, seconds), seconds, response)
+            return endpoint.call_with_login(partial(self._send_once_or_twice, endpoint, seconds), seconds, response)
         if response is not None:
             return response
-        return self._send_copies(endpoint, seconds)
+        return self._send_once_or_twice(endpoint, seconds)
 
-    def _send_copies(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+    def _send_once_or_twice(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if self._is_repeatable and endpoint.balancer.has_hung_member():
             return self._send_pair(endpoint, seconds)
         return self._send_once(endpoint, seconds)
@@ -336,7 +348,7 @@ class Call(Generic[Q, R]):
         except rpc_error() as failure:
             have_both_failed_alike = statuses.count(error_of(failure)) == len(pair)
             if not have_both_failed_alike:  # the other copy may have been applied
-                self._abandon(endpoint)
+                self._note_unanswered_attempt(endpoint)
             raise
 
     @property
@@ -344,7 +356,7 @@ class Call(Generic[Q, R]):
         """Whether the request may be sent twice. In `KeyedWrite`, an idempotency key also allows that."""
         return self.is_idempotent
 
-    def _abandon(self, endpoint: Endpoint) -> None:
+    def _note_unanswered_attempt(self, endpoint: Endpoint) -> None:
         """Note that the call may end without the response to one of its attempts. Only a write needs to know."""
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
@@ -352,14 +364,14 @@ class Call(Generic[Q, R]):
 
     def _headers(self) -> Headers:
         headers = trace_headers()
-        if self._diversions.are_wanted:
+        if self._diversions.are_allowed:
             return [*(headers or ()), MAY_FAIL_OVER]
         return headers
 
     def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint.url, mutation=False)
 
-    def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
+    def _plan_retry(self, error: ClientError, endpoint: Endpoint) -> float | None:
         """Return the seconds until the next attempt, or None if the error ends the call."""
         seconds_left = self._seconds_left
         if isinstance(error, RateLimited):
@@ -375,14 +387,14 @@ class Call(Generic[Q, R]):
             return None
         if not self._may_retry(error):
             return None
-        return self._pool.wait_seconds(self._pending_at)
+        return self._pool.wait_seconds(self._busy_endpoints)
 
     def _may_retry(self, error: ClientError) -> bool:
         if isinstance(error, LoginTimeout):  # the login had only a part of the call's time
             return True
         if isinstance(error, NotConnected):
             return self._loop.time() < self._connected_at + self._dial_timeout
-        return isinstance(error, Unavailable) or is_wrong_member(error, self._pool)
+        return isinstance(error, Unavailable) or is_refused_by_learner(error, self._pool)
 
     def _error_to_raise(self, error: ClientError) -> ClientError:
         """Return the error to raise to the caller, given the error of the last attempt."""
@@ -394,7 +406,7 @@ class SmallRead(Call[Q, R]):
     """A read that is cheap to serve."""
 
     is_prompt = True
-    shares_time = False
+    saves_time_for_retry = False
 
 
 @final
@@ -403,7 +415,7 @@ class LongPoll(Call[Q, R]):
 
     poll_seconds = 0.5
     probe_seconds = 2.5
-    shares_time = False
+    saves_time_for_retry = False
 
 
 class Write(Call[Q, R]):
@@ -415,13 +427,14 @@ class Write(Call[Q, R]):
     def _on_rpc_error(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         """Convert an attempt's failure, and remember it if the attempt may have been applied."""
         error = to_client_error(failure, endpoint.url, mutation=True)
-        if self.is_idempotent and not isinstance(error, Unavailable | ResponseDropped):
+        is_response_lost = isinstance(error, Unavailable | ResponseDropped)
+        if self.is_idempotent and not is_response_lost:
             error.outcome_unknown = False
         if error.outcome_unknown:
             self._uncertain_failure = error
         return error
 
-    def _abandon(self, endpoint: Endpoint) -> None:
+    def _note_unanswered_attempt(self, endpoint: Endpoint) -> None:
         self._uncertain_failure = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
 
     def _may_retry(self, error: ClientError) -> bool:

@@ -27,20 +27,25 @@ class Diversions:
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
         self._count = 0
+        self._has_given_up = False  # no fit member was reached
 
     @property
-    def are_wanted(self) -> bool:
+    def are_allowed(self) -> bool:
         """Whether the next attempt should carry the header `MAY_FAIL_OVER`."""
-        return self._count < DIVERSIONS_MAX and self._pool.wants_diversion
+        return not self._has_given_up and self._count < DIVERSIONS_MAX and self._pool.wants_diversion
 
-    async def follow(self, error: ClientError, endpoint: Endpoint, seconds: float = math.inf) -> bool:
+    @property
+    def _is_exhausted(self) -> bool:
+        return self._has_given_up or self._count >= DIVERSIONS_MAX
+
+    async def move_if_diverted(self, error: ClientError, endpoint: Endpoint, seconds: float = math.inf) -> bool:
         """If the error is a diversion, choose the endpoint for the next attempt within `seconds`, and return True."""
-        if error.reason_code != Reason.DIVERTED or self._count >= DIVERSIONS_MAX:
+        if error.reason_code != Reason.DIVERTED or self._is_exhausted:
             return False
         self._count += 1
         successor = await self._connected_successor(endpoint, min(seconds, CONNECT_SECONDS))
-        if successor is None or self._count >= DIVERSIONS_MAX:
-            self._count = DIVERSIONS_MAX  # ask for no further diversion
+        if successor is None or self._is_exhausted:
+            self._has_given_up = True
             self._pool.stay_with(endpoint)
         else:
             self._pool.prefer(successor)
@@ -51,7 +56,7 @@ class Diversions:
         for _ in range(1 + int(seconds / POLL_SECONDS)):
             if self._pool.is_closed:
                 break
-            for endpoint in sorted(self._pool.in_turn(avoid=[unfit]), key=lambda other: other.failures):
+            for endpoint in sorted(self._pool.in_preferred_order(avoid=[unfit]), key=lambda other: other.failures):
                 if endpoint.channel.get_state(try_to_connect=True).name == "READY":
                     return endpoint
             await asyncio.sleep(POLL_SECONDS)

@@ -121,7 +121,7 @@ class EndpointPool:
         if len(self.endpoints) == 1:
             endpoint.balancer.probe(probe_seconds)
             return endpoint.balancer.has_hung_member()
-        witnesses: list[Query] = [other.query for other in self.in_turn(avoid=[endpoint])]
+        witnesses: list[Query] = [other.query for other in self.in_preferred_order(avoid=[endpoint])]
         endpoint.detector.probe([endpoint.query], witnesses, probe_seconds)
         return endpoint.detector.hangs
 
@@ -150,13 +150,13 @@ class EndpointPool:
         if preferred.retry_at == 0 and not avoid:  # the common case, which needs no clock
             return preferred
         now = _now()
-        candidates = self.in_turn(avoid)
+        candidates = self.in_preferred_order(avoid)
         for endpoint in candidates:
             if endpoint.retry_at <= now:
                 return endpoint
         return min(candidates, key=lambda endpoint: endpoint.retry_at)
 
-    def in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
+    def in_preferred_order(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
         """Return the endpoints, the preferred one first. Those in `avoid` are left out unless there is no other."""
         rotated = self.endpoints[self._preferred :] + self.endpoints[: self._preferred]
         allowed = [endpoint for endpoint in rotated if endpoint not in avoid]
@@ -182,7 +182,7 @@ class EndpointPool:
 
     def wait_seconds(self, avoid: Collection[Endpoint] = ()) -> float:
         """Return the seconds until any endpoint may be tried again."""
-        earliest = min(endpoint.retry_at for endpoint in self.in_turn(avoid))
+        earliest = min(endpoint.retry_at for endpoint in self.in_preferred_order(avoid))
         return max(0.0, earliest - _now())
 
     async def close(self) -> None:

@@ -20,20 +20,33 @@ Query = Callable[[], Awaitable[Any]]
 
 
 @final
+class _RateLimit:
+    """A leaky bucket: each round adds ROUND_SECONDS, which drain in real time, and the bucket holds BURST_ROUNDS."""
+
+    def __init__(self) -> None:
+        self._empty_at = -math.inf
+
+    def try_acquire(self, now: float) -> bool:
+        is_full = self._empty_at >= now + BURST_ROUNDS * ROUND_SECONDS
+        if is_full:
+            return False
+        self._empty_at = max(self._empty_at, now) + ROUND_SECONDS
+        return True
+
+
+@final
 class HangDetector:
     """Collects the evidence for one endpoint, in rounds of queries."""
 
     def __init__(self) -> None:
-        self._hangs_until = 0.0
+        self._hangs_until: float | None = None  # when the latest evidence of a hang expires
         self._rounds: set[asyncio.Task[None]] = set()
         self._probed_at = -math.inf
-        # A rate limit: each round moves this time ahead by ROUND_SECONDS, and it may be BURST_ROUNDS ahead of the
-        # clock.
-        self._spent_until = -math.inf
+        self._rate_limit = _RateLimit()
 
     @property
     def hangs(self) -> bool:
-        return self._hangs_until > 0 and _now() < self._hangs_until
+        return self._hangs_until is not None and _now() < self._hangs_until
 
     def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
         """Begin a round in the background, unless the last began less than `interval` ago or rounds are too frequent.
@@ -43,9 +56,7 @@ class HangDetector:
         """
         now = _now()
         is_due = now >= self._probed_at + max(interval, PROBE_SECONDS)
-        is_affordable = self._spent_until < now + BURST_ROUNDS * ROUND_SECONDS
-        if is_due and is_affordable:
-            self._spent_until = max(self._spent_until, now) + ROUND_SECONDS
+        if is_due and self._rate_limit.try_acquire(now):
             self._probed_at = now
             task = asyncio.create_task(self._run_round(suspects, witnesses))
             task.add_done_callback(self._rounds.discard)

@@ -33,7 +33,7 @@ class Hedged(Protocol):
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any] | None":
         """Continue with the other members in a new task, or return None if none of them is free."""
 
-    def is_outcome(self, error: BaseException) -> bool:
+    def is_final_error(self, error: BaseException) -> bool:
         """Return whether the error is the call's final result, so that no other attempt is worth waiting for."""
 
 
@@ -69,7 +69,7 @@ class Hedge:
         error = None if task.cancelled() else task.exception()
         if not self._is_waiting:
             return
-        if error is None or self._call.is_outcome(error):
+        if error is None or self._call.is_final_error(error):
             self._has_interrupted = True
             self._caller.cancel()
 

@@ -44,7 +44,7 @@ class KeyedWrite(Write[Q, R]):
     """A write with a generated idempotency key, or with the program's `own_key`."""
 
     is_prompt = True
-    shares_time = False
+    saves_time_for_retry = False
     _query_timeouts = 0  # how often the query for the support of keys has timed out
 
     def __init__(
@@ -155,14 +155,14 @@ class KeyedWrite(Write[Q, R]):
             return
         raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
 
-    def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
+    def _plan_retry(self, error: ClientError, endpoint: Endpoint) -> float | None:
         """Return the seconds until the next attempt, or None if the error ends the call.
 
         A key allows two retries that a plain write cannot make: after an attempt that may have been applied, and after
         the cluster has rejected the timestamp in a generated key.
         """
         if self._key is None or isinstance(error, RateLimited):
-            return super()._wait_after(error, endpoint)
+            return super()._plan_retry(error, endpoint)
         status = KvError(error.code, error.message)
         if self._uncertain_failure is not None:
             if not self._is_temporary(error, status):
@@ -171,13 +171,13 @@ class KeyedWrite(Write[Q, R]):
             # The key's timestamp was rejected: the machine was suspended, or the log time jumped. Query the time again.
             self._key_source.forget()
         else:
-            return super()._wait_after(error, endpoint)
+            return super()._plan_retry(error, endpoint)
 
         if not self._seconds_left or self._pool.is_closed:
             return None
         if not isinstance(error, Unavailable):  # after `Unavailable`, the base class has already started the backoff
             self._pool.failed(endpoint)
-        return min(self._pool.wait_seconds(self._pending_at), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
+        return min(self._pool.wait_seconds(self._busy_endpoints), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
 
     @staticmethod
     def _is_temporary(error: ClientError, status: KvError) -> bool:
@@ -187,6 +187,6 @@ class KeyedWrite(Write[Q, R]):
         return status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
 
     def _error_to_raise(self, error: ClientError) -> ClientError:
-        if self._key is not None and self.is_outcome(error):
+        if self._key is not None and self.is_final_error(error):
             return error
         return super()._error_to_raise(error)

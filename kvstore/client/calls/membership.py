@@ -29,28 +29,28 @@ class Membership:
 
     def __init__(self, pool: EndpointPool, *, has_tls: bool) -> None:
         self._pool_ref = weakref.ref(pool)
-        self._configured = list(pool.given)
+        self._configured_urls = list(pool.given)
         self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.given)
         self._cluster_id = 0  # 0 until the first poll has succeeded
         self._voters: list[str] = []  # their URLs at the last poll
-        self._removed: set[str] = set()  # the URLs of former members
-        self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None  # the next poll's timer, or the poll
+        self._removed_urls: set[str] = set()  # the URLs of former members
+        self._timer_or_poll: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._is_stopped = False
 
     def copy_from(self, other: "Membership") -> None:
         self._cluster_id = other._cluster_id
         self._voters = other._voters
-        self._removed = set(other._removed)
+        self._removed_urls = set(other._removed_urls)
         pool = self._pool_ref()
         if pool is not None:
-            self._follow(pool)
+            self._switch_to_voters(pool)
 
     def wake(self) -> None:
         """Poll soon. The pool calls this whenever the client connects, or tries to."""
         pool = self._pool_ref()
         if self._is_stopped or pool is None:
             return
-        if isinstance(self._pending, asyncio.Task):
+        if isinstance(self._timer_or_poll, asyncio.Task):
             return  # a poll is under way
 
         seconds = POLL_SECONDS
@@ -58,29 +58,29 @@ class Membership:
             seconds = URGENT_SECONDS
 
         loop = asyncio.get_running_loop()
-        if self._pending is not None:
-            if self._pending.when() <= loop.time() + 2 * seconds:
+        if self._timer_or_poll is not None:
+            if self._timer_or_poll.when() <= loop.time() + 2 * seconds:
                 return  # the next poll comes soon enough
-            self._pending.cancel()
-        self._pending = loop.call_later(with_jitter(seconds), self._start)
+            self._timer_or_poll.cancel()
+        self._timer_or_poll = loop.call_later(with_jitter(seconds), self._start_poll)
 
     def close(self) -> None:
         self._is_stopped = True
-        if self._pending is not None:
-            self._pending.cancel()
+        if self._timer_or_poll is not None:
+            self._timer_or_poll.cancel()
 
-    def _start(self) -> None:
+    def _start_poll(self) -> None:
         pool = self._pool_ref()
         if pool is not None:
-            self._pending = asyncio.create_task(self._poll(pool))
+            self._timer_or_poll = asyncio.create_task(self._poll(pool))
 
     async def _poll(self, pool: EndpointPool) -> None:
         """Adopt the list of the first member that responds. While the client is connected, schedule the next poll."""
         try:
-            await pool.forget(self._removed)
-            for endpoint in self._sources(pool):
+            await pool.forget(self._removed_urls)
+            for endpoint in self._endpoints_to_query(pool):
                 with suppress(Unavailable, Overloaded, QuotaExceeded):
-                    if self._apply(pool, await _members(endpoint)):
+                    if self._apply(pool, await _fetch_members(endpoint)):
                         break
         except (Unimplemented, ValueError):  # the server lacks the call, or an address is malformed
             self._is_stopped = True
@@ -88,12 +88,12 @@ class Membership:
         except ClientError:  # such as a refused login; the program's next connection tries again
             return
         finally:
-            self._pending = None
+            self._timer_or_poll = None
 
         if any(endpoint.is_open for endpoint in pool.endpoints):
             self.wake()
 
-    def _sources(self, pool: EndpointPool) -> list[Endpoint]:
+    def _endpoints_to_query(self, pool: EndpointPool) -> list[Endpoint]:
         """Return the endpoints to query, beginning with those that are most likely to respond."""
         in_use = sorted(pool.endpoints, key=lambda endpoint: not endpoint.is_open)
         urls_in_use = {endpoint.url for endpoint in in_use}
@@ -110,7 +110,7 @@ class Membership:
 
         members = self._members_by_url(response)
         advertised = set(map(host_port, members))
-        known_urls = {*self._configured, *self._voters, *self._removed}
+        known_urls = {*self._configured_urls, *self._voters, *self._removed_urls}
         removed = {url for url in known_urls if host_port(url) not in advertised}
         if is_first_poll and removed:  # a configured endpoint may be a proxy
             self._is_stopped = True
@@ -118,8 +118,8 @@ class Membership:
 
         self._cluster_id = response.header.cluster_id
         self._voters = [url for url, member in members.items() if not member.isLearner]
-        self._removed = removed
-        self._follow(pool)
+        self._removed_urls = removed
+        self._switch_to_voters(pool)
         return True
 
     def _members_by_url(self, response: MemberListResponse) -> dict[str, Member]:
@@ -131,11 +131,11 @@ class Membership:
                     members[url] = member
         return members
 
-    def _follow(self, pool: EndpointPool) -> None:
+    def _switch_to_voters(self, pool: EndpointPool) -> None:
         """Switch the pool to the current voters if a configured or learned endpoint has left the cluster."""
         urls_in_use = [endpoint.url for endpoint in pool.endpoints]
-        if self._removed.intersection(self._configured + urls_in_use):
-            pool.learn(self._voters, self._removed)
+        if self._removed_urls.intersection(self._configured_urls + urls_in_use):
+            pool.learn(self._voters, self._removed_urls)
 
 
 def _uses_tls(url: str, has_tls: bool) -> bool:
@@ -146,7 +146,7 @@ def _is_failing(endpoint: Endpoint) -> bool:
     return endpoint.failures > 0 and not endpoint.is_open
 
 
-async def _members(endpoint: Endpoint) -> MemberListResponse:
+async def _fetch_members(endpoint: Endpoint) -> MemberListResponse:
     await endpoint.open(TIMEOUT_SECONDS)
     try:
         response: MemberListResponse = await endpoint.call_with_login(

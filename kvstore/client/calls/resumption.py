@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar, final
 
-from kvstore.client.calls.attempts import is_wrong_member
+from kvstore.client.calls.attempts import is_refused_by_learner
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint
@@ -48,8 +48,8 @@ class Resumption:
         self._endpoint = pool.preferred
         self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
-        self._failed_at: float | None = None  # the first failure since the last message
-        self._refused_at: float | None = None  # the first refusal of a token file since the last message
+        self._failing_since: float | None = None  # the first failure since the last message
+        self._token_refused_since: float | None = None  # the first refusal of a token file since the last message
         self._has_ever_worked = False  # this stream or an earlier one has delivered a message
         self._silence = Silence(pool)
         self._avoided_endpoint = self._endpoint
@@ -64,18 +64,18 @@ class Resumption:
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The metadata for the next stream."""
-        return (*STREAM_METADATA, MAY_FAIL_OVER) if self._diversions.are_wanted else STREAM_METADATA
+        return (*STREAM_METADATA, MAY_FAIL_OVER) if self._diversions.are_allowed else STREAM_METADATA
 
-    async def run(self, follow: Callable[[Endpoint], Awaitable[None]], dial_timeout: float) -> ClientError:
-        """Call `follow` again whenever its stream ends. Returns the first error that another stream would get too."""
+    async def run(self, run_stream: Callable[[Endpoint], Awaitable[None]], dial_timeout: float) -> ClientError:
+        """Call `run_stream` again whenever its stream ends. Returns the first permanent error."""
         while True:
             endpoint = self.pick()
             try:
                 await self.connect(dial_timeout)
-                await follow(endpoint)
+                await run_stream(endpoint)
                 raise Unavailable(f"{endpoint.url} closed the stream")
             except ClientError as error:
-                if not await self.may_resume(error):
+                if not await self.wait_to_resume(error):
                     return error
 
     async def connect(self, dial_timeout: float) -> None:
@@ -132,7 +132,7 @@ class Resumption:
         self._avoided_endpoint = silent
         self._avoids_until = asyncio.get_running_loop().time() + OUTAGE_SECONDS
 
-    def _avoided(self) -> list[Endpoint]:
+    def _endpoints_to_avoid(self) -> list[Endpoint]:
         if asyncio.get_running_loop().time() >= self._avoids_until:
             return []
         if isinstance(self.last_failure, NotConnected):  # the avoided member may be the only one within reach
@@ -141,20 +141,20 @@ class Resumption:
 
     def pick(self) -> Endpoint:
         """Choose the endpoint for the next stream, and remember it."""
-        self._endpoint = self._pool.pick(self._avoided())
+        self._endpoint = self._pool.pick(self._endpoints_to_avoid())
         return self._endpoint
 
     def succeeded(self) -> None:
         """Note that the stream has delivered a message, which ends any outage."""
         self._pool.succeeded(self._endpoint)
-        self._refused_at = None
-        if self._failed_at is not None or not self._has_ever_worked:
-            self._failed_at = None
+        self._token_refused_since = None
+        if self._failing_since is not None or not self._has_ever_worked:
+            self._failing_since = None
             self._has_ever_worked = True
             self._diversions = Diversions(self._pool)
             self.on_outage(None)
 
-    async def may_resume(self, error: ClientError) -> bool:
+    async def wait_to_resume(self, error: ClientError) -> bool:
         """Wait until the next stream may be opened. Returns False if that would not help."""
         self.last_failure = error
         now = asyncio.get_running_loop().time()
@@ -165,25 +165,26 @@ class Resumption:
             await wait_for_quota(error)  # the broken stream may still count towards the quota
         elif self._is_temporary(error):
             self._pool.failed(self._endpoint)
-            self._failed_at = self._failed_at or now  # only the first failure counts
+            if self._failing_since is None:
+                self._failing_since = now
             # If an unhealthy member has asked the client to move to another, skip the backoff.
-            if await self._diversions.follow(error, self._endpoint):
+            if await self._diversions.move_if_diverted(error, self._endpoint):
                 return True
-            if now >= self._failed_at + OUTAGE_SECONDS:
+            if now >= self._failing_since + OUTAGE_SECONDS:
                 self.on_outage(error)
-        elif self._endpoint.wants_login(error) and self._may_get_better_token(error, now):
+        elif self._endpoint.wants_login(error) and self._handle_token_refusal(error, now):
             self._pool.failed(self._endpoint)
         else:
             return False
-        await asyncio.sleep(self._pool.wait_seconds(self._avoided()))
+        await asyncio.sleep(self._pool.wait_seconds(self._endpoints_to_avoid()))
         return True
 
     def _is_temporary(self, error: ClientError) -> bool:
         if isinstance(error, Unavailable | Overloaded):
             return not isinstance(error, NoSpace)
-        return is_wrong_member(error, self._pool)
+        return is_refused_by_learner(error, self._pool)
 
-    def _may_get_better_token(self, error: ClientError, now: float) -> bool:
+    def _handle_token_refusal(self, error: ClientError, now: float) -> bool:
         """Record that the token was refused, and return whether another attempt is worthwhile.
 
         A login yields a valid token or fails, but a file may hold a token that is refused forever. So a file gets one
@@ -192,16 +193,17 @@ class Resumption:
         """
         if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
             return True
-        if self._refused_at is None:
-            self._refused_at = now
+        if self._token_refused_since is None:
+            self._token_refused_since = now
             return True
 
         is_replacement_late = self._has_ever_worked and error.reason_code == Reason.TOKEN_EXPIRED
         if not is_replacement_late:
             return False
-        self._failed_at = self._failed_at or now
+        if self._failing_since is None:
+            self._failing_since = now
         self.on_outage(error)
-        return now < self._refused_at + LATE_TOKEN_SECONDS
+        return now < self._token_refused_since + LATE_TOKEN_SECONDS
 
 
 async def requests_from(outbox: asyncio.Queue[T]) -> AsyncIterator[T]:

@@ -126,7 +126,7 @@ class Calls:
     ) -> Coroutine[Any, Any, R]:
         """Send a write that is applied at most once. `key` is the program's own idempotency key, if it has one."""
         if key is None:
-            return self._call(self._write_kind(request), method, request, timeout, is_idempotent=False)
+            return self._call(self._write_class(request), method, request, timeout, is_idempotent=False)
         check_key(key)
         timeout = timeout or self.timeout
         return KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys, key).run()
@@ -135,7 +135,7 @@ class Calls:
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
     ) -> Coroutine[Any, Any, R]:
         """Send an idempotent write, which is retried even if the cluster does not support idempotency keys."""
-        return self._call(self._write_kind(request), method, request, timeout, is_idempotent=True)
+        return self._call(self._write_class(request), method, request, timeout, is_idempotent=True)
 
     def repeat_without_key(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
@@ -234,20 +234,20 @@ class Calls:
             return [MAY_FAIL_OVER]
         return [*headers, MAY_FAIL_OVER]
 
-    def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
+    def _write_class(self, request: Any) -> type[Write[Any, Any]]:
         if self._retry_writes and takes_key(request.__class__):
             return KeyedWrite
         return Write
 
     async def _call(
         self,
-        kind: type[Call[Q, R]],
+        call_class: type[Call[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
         timeout: float | None,
         is_idempotent: bool,
     ) -> R:
-        """Make a call. If the first attempt fails or is slow, create an instance of `kind` to handle the retries."""
+        """Make a call. If the first attempt fails or is slow, an instance of `call_class` handles the retries."""
         pool = self._pool
         key_source = self._keys
         timeout = timeout or self.timeout
@@ -256,21 +256,21 @@ class Calls:
         rpc: Any = None
         if _takes_fast_path(endpoint, timeout):
             rpc = method(endpoint)
-        must_query_features = kind is KeyedWrite and not key_source.is_fresh()
+        must_query_features = call_class is KeyedWrite and not key_source.is_fresh()
         if must_query_features or not hasattr(rpc, "begin"):  # only native channels have `begin`
-            return await self._new_call(kind, method, request, timeout, is_idempotent).run()
+            return await self._new_call(call_class, method, request, timeout, is_idempotent).run()
 
         idempotency_key = ""
-        if kind is KeyedWrite and key_source.is_supported:
+        if call_class is KeyedWrite and key_source.is_supported:
             idempotency_key = key_source.new_key()
         cluster_id = key_source.cluster_id
         has_user = pool.credentials is not None and pool.credentials.token != ""
 
         hedge_seconds = None
         if idempotency_key or is_idempotent:
-            hedge_seconds = kind.hedge_after(pool, timeout)
+            hedge_seconds = call_class.hedge_after(pool, timeout)
         attempt_seconds = timeout
-        if is_idempotent and kind.shares_time and len(pool.endpoints) > 1:
+        if is_idempotent and call_class.saves_time_for_retry and len(pool.endpoints) > 1:
             attempt_seconds /= 2  # leaves time for another member
 
         # The wait below ends when the attempt has ended, or when it is time to hedge it.
@@ -295,21 +295,21 @@ class Calls:
         first_attempt = FirstAttempt(
             endpoint, rpc.call_of(stream), sent_at, is_hedged, idempotency_key, cluster_id, has_user
         )
-        return await self._new_call(kind, method, request, timeout, is_idempotent).run(first_attempt)
+        return await self._new_call(call_class, method, request, timeout, is_idempotent).run(first_attempt)
 
     def _new_call(
         self,
-        kind: type[Call[Q, R]],
+        call_class: type[Call[Q, R]],
         method: Callable[[Endpoint], Method[Q, R]],
         request: Q,
         timeout: float,
         is_idempotent: bool,
     ) -> Call[Q, R]:
         call: Call[Q, R]
-        if kind is KeyedWrite:
+        if call_class is KeyedWrite:
             call = KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._keys)
         else:
-            call = kind(self._pool, method, request, timeout, self._dial_timeout)
+            call = call_class(self._pool, method, request, timeout, self._dial_timeout)
         call.is_idempotent = is_idempotent
         return call
 
@@ -336,8 +336,8 @@ class Calls:
 
             return open_stream
 
-        kind: type[Call[Any, Stream]] = SmallRead if is_prompt else Call
-        call = kind(pool, opener, request, timeout or self.timeout, self._dial_timeout)
+        call_class: type[Call[Any, Stream]] = SmallRead if is_prompt else Call
+        call = call_class(pool, opener, request, timeout or self.timeout, self._dial_timeout)
         # `timeout` may be minutes long, because the member needs time to build the first message. So retry a failed
         # login only for `dial_timeout`.
         call.waits_for_login = False

@@ -4,8 +4,15 @@ A proxy responds to pings itself, so only a stream's own heartbeats show that it
 early only if it can reach another member. etcd sends no heartbeats, and only has to respond once.
 
 Time is counted in polls, since a deadline would also pass while the program blocks its own event loop.
+
+A stream is given up in any of these cases:
+
+1. It has had no message at all, and a member is known to hang behind the load balancer.
+2. It has been silent for SILENT_SECONDS and there is another member, or else for MISSED_HEARTBEATS slow heartbeats.
+3. A heartbeat was recently late, and probes (cheap queries) show that its member hangs while another member works.
 """
 
+from dataclasses import dataclass
 from typing import Any, Final, final
 
 from kvstore.client.calls.endpoint import Endpoint
@@ -45,75 +52,82 @@ class Suspicion:
         return self._pool.hangs_at(self._endpoint, PROBE_INTERVAL_SECONDS)
 
 
+@dataclass(slots=True)
+class _StreamState:
+    """What is known about the current stream."""
+
+    suspicion: Suspicion
+    silent_seconds: float = 0.0
+    has_responded: bool = False
+    has_heartbeats: bool = False
+    has_slow_heartbeats: bool = False  # an older member sends one every HEARTBEAT_SECONDS, and not each second
+
+
 @final
 class Silence:
-    """Times the successive streams of one `Resumption`."""
+    """Times a stream, and the streams that replace it after reconnects."""
 
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
         self._limit_factor = 1  # doubles with each timeout, since a large message may need longer on a slow link
         self._quick_attempts = 0  # the streams in a row that were given up early because of a hung member
 
-        # The state of the current stream
-        self._suspicion = Suspicion(pool, pool.preferred)
-        self._silent_seconds = 0.0
-        self.has_responded = False
-        self._has_heartbeats = False
-        self._has_rare_heartbeats = False  # an older member sends only one every HEARTBEAT_SECONDS
+        self._stream = _StreamState(Suspicion(pool, pool.preferred))
+
+    @property
+    def has_responded(self) -> bool:
+        return self._stream.has_responded
 
     def begin(self, endpoint: Endpoint) -> None:
         """Begin to time a new stream."""
-        self._suspicion = Suspicion(self._pool, endpoint)
-        self._silent_seconds = 0.0
-        self.has_responded = False
-        self._has_heartbeats = False
-        self._has_rare_heartbeats = False
+        self._stream = _StreamState(Suspicion(self._pool, endpoint))
 
     def heard(self, message: Any) -> bool:
         """Take note of a message, and return whether it is a heartbeat."""
-        self._silent_seconds = 0.0
-        self.has_responded = True
+        self._stream.silent_seconds = 0.0
+        self._stream.has_responded = True
         self._quick_attempts = 0
         is_heartbeat = not message.ListFields()
         if not is_heartbeat:
             return False
 
-        if self._has_heartbeats:  # the first heartbeat comes at once, so only a later one shows that the link is free
+        # The first heartbeat comes at once, so only a later one shows that the link is free.
+        if self._stream.has_heartbeats:
             self._limit_factor = 1
-        self._has_heartbeats = True
+        self._stream.has_heartbeats = True
         # A member marks frequent heartbeats with an undeclared field, which `ListFields` omits but `ByteSize` counts.
-        self._has_rare_heartbeats = not message.ByteSize()
+        self._stream.has_slow_heartbeats = not message.ByteSize()
         return True
 
     def poll(self) -> bool:
         """Count a poll without a message, and return whether the stream should be given up."""
-        if self.has_responded and not self._has_heartbeats:  # this server sends no heartbeats, so silence is normal
-            return False
-        self._silent_seconds += POLL_SECONDS
-        if self._may_be_at_hung_member():
+        if self._stream.has_responded and not self._stream.has_heartbeats:
+            return False  # this server sends no heartbeats, so silence is normal
+        self._stream.silent_seconds += POLL_SECONDS
+        if self._probe_balancer_for_hang():
             self._quick_attempts += 1
             return True
 
-        is_silent = self._silent_seconds >= self._limit_factor * self._limit()
-        if is_silent or self._suspicion.poll(self._is_late):
+        is_silent = self._stream.silent_seconds >= self._limit_factor * self._allowed_silence()
+        if is_silent or self._stream.suspicion.poll(self._is_late):
             self._limit_factor *= 2
             return True
         return False
 
     @property
     def _is_late(self) -> bool:
-        return not self._has_rare_heartbeats and self._silent_seconds > self._limit_factor * LATE_SECONDS
+        return not self._stream.has_slow_heartbeats and self._stream.silent_seconds > self._limit_factor * LATE_SECONDS
 
-    def _may_be_at_hung_member(self) -> bool:
+    def _probe_balancer_for_hang(self) -> bool:
         """Return whether a load balancer may have given this stream to a hung member, and probe for such a member."""
-        if self.has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
+        if self._stream.has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
             return False
         balancer = self._pool.preferred.balancer
         if balancer.is_present:
             balancer.probe()
         return balancer.has_hung_member()
 
-    def _limit(self) -> float:
+    def _allowed_silence(self) -> float:
         """Return the seconds of silence that are allowed."""
         if self._is_late and self._pool.has_alternative():
             return SILENT_SECONDS

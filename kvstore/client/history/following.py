@@ -51,9 +51,9 @@ async def follow_lists(
                         responded_at = now()
                         if responded_at > opened_at + silence_limit:
                             limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
-                        progress.check_revision(message.header.revision)
+                        progress.note_cluster_revision(message.header.revision)
                         report(message.warning)
-                        for items in progress.new_items(message):
+                        for items in progress.take_new_items(message):
                             yield items
         except DeadlineExceeded:
             limit_factor *= 2
@@ -88,13 +88,13 @@ class _Progress:
         self._offset = (0, 0)  # the last delivered change: its revision, and its position (`sub`) in that revision
         self._is_caught_up = False
 
-    def check_revision(self, revision: int) -> None:
+    def note_cluster_revision(self, revision: int) -> None:
         """Remember the revision in a response's header, which is 0 if it has none. Raises if it has decreased."""
         if 0 < revision < self._cluster_revision:
             raise RevisionError(f"the cluster has gone back from revision {self._cluster_revision}, as after a restore")
         self._cluster_revision = max(self._cluster_revision, revision)
 
-    def new_items(self, message: pb.FollowResponse) -> Iterator[list[Change | CaughtUp]]:
+    def take_new_items(self, message: pb.FollowResponse) -> Iterator[list[Change | CaughtUp]]:
         """Yield what has not been delivered yet, and move the request's start past this message."""
         changes = map(Change.of, message.changes)
         new_changes = [change for change in changes if (change.revision, change.sub) > self._offset]

@@ -6,39 +6,27 @@ which waits for the others. Each of the others has the final task's id in its fi
 
 import asyncio
 import math
-import re
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final, Unpack, cast, final
-from urllib.parse import quote
 
-from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption, time_ms
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.logs import warn
 from kvstore.client.task_states import FINISHED, state_word
+from kvstore.client.tasks.deletion_progress import DeletionProgress
+from kvstore.client.tasks.django_errors import delete_django_errors
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
 from kvstore.client.tasks.parts import PartFinder, Unreadable
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
-from kvstore.common.reserved import DJANGO_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Reason
 from kvstore.pb import tasks_pb2 as pb
 
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
 REASONS_MAX: Final = 5  # how many refused tasks an error names
-
-_DJANGO_ATTEMPT_SUFFIX: Final = re.compile(rb"[0-9a-f]{16}")  # a fencing token, such as 00000000000004d2
-
-
-def django_prefix(id_: str, root: str = DJANGO_KEYS) -> str:
-    """Return the prefix under which the Django backend stores a key for each attempt of this task."""
-    return f"{root}{quote(id_, safe='')}/"
-
-
-def is_django_attempt(key: bytes, prefix: str) -> bool:
-    return bool(_DJANGO_ATTEMPT_SUFFIX.fullmatch(key, pos=len(prefix)))
 
 
 class DeletionFilters(TaskFilters, total=False):
@@ -138,7 +126,7 @@ class DeletingCalls(FindingCalls):
             tasks = _only_finished(tasks, finished_before_ms)
         spared_queues: set[str] = set()
         if not queue:
-            tasks = _without_messages(tasks, spared_queues)
+            tasks = _without_subscriptions(tasks, spared_queues)
 
         deletion = await self._new_deletion(dry_run, among, timeout)
         deletion.finished_before_ms = finished_before_ms
@@ -150,29 +138,6 @@ class DeletingCalls(FindingCalls):
             names = ", ".join(sorted(spared_queues)[:REASONS_MAX])
             warn(f"matching dead letters of subscriptions stay; to delete them, filter by their queue: {names}")
         return deletion.result()
-
-    async def _delete_django_errors(self, task: TaskInfo, timeout: float | None) -> None:
-        """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
-        has_failed_attempts = task.attempt > 0 and task.state != "done"
-        may_be_django_task = "." in task.name and not task.is_workflow  # Django names a task by its import path
-        if not (has_failed_attempts and may_be_django_task):
-            return
-
-        prefix = django_prefix(task.id)
-        has_deleted = False
-        # The task may not be Django's at all, so a user without access to Django's keys must get no error.
-        with suppress(PermissionDenied):
-            request = ops.get(prefix, prefix=True, keys_only=True)
-            response = await self._calls.read(lambda e: e.kv.Range, request, timeout)
-            for kv in response.kvs:
-                if is_django_attempt(kv.key, prefix):
-                    await self._calls.mutate(lambda e: e.kv.DeleteRange, ops.delete(kv.key), timeout)
-                    has_deleted = True
-
-        is_surely_django_task = b'"django.tasks":' in task.payload
-        if is_surely_django_task and not has_deleted:
-            where = f"under a `prefix` of its own, or the user may not delete {DJANGO_KEYS}"
-            warn(f"the errors of a deleted Django task stay: they are {where}")
 
     async def _new_deletion(self, dry_run: bool, among: Collection[str] | None, timeout: float | None) -> "_Deletion":
         if not dry_run:
@@ -205,7 +170,7 @@ async def _only_finished(tasks: AsyncIterator[TaskInfo], before_ms: float) -> As
             yield task
 
 
-async def _without_messages(tasks: AsyncIterator[TaskInfo], spared_queues: set[str]) -> AsyncIterator[TaskInfo]:
+async def _without_subscriptions(tasks: AsyncIterator[TaskInfo], spared_queues: set[str]) -> AsyncIterator[TaskInfo]:
     """Leave out the dead letters of subscriptions, and add their queues to `spared_queues`."""
     async for task in tasks:
         if task.queue.startswith(SUBSCRIPTION_QUEUE):
@@ -223,30 +188,24 @@ class _Deletion:
     """
 
     def __init__(
-        self, calls: DeletingCalls, dry_run: bool, among: frozenset[str] | None, timeout: float | None
+        self, tasks: DeletingCalls, dry_run: bool, among: frozenset[str] | None, timeout: float | None
     ) -> None:
         self.finished_before_ms = math.inf
         self.spares_dead_letters = False
 
-        self._calls = calls
+        self._tasks = tasks
         self._dry_run = dry_run
-        self._among = among
+        self._confirmed_ids = among
         self._timeout = timeout
-        self._deleted: dict[str, str] = {}  # the id of each deleted task, and that of its parent
-        self._finder = PartFinder(calls, self._deleted, timeout)
-        self._reasons: dict[str, str] = {}  # why each refused task stays
-        self._seen: set[str] = set()  # a filter may match a task and its parts, and reused ids may form a cycle
-        self._missing: set[str] = set()  # the tasks that someone else has deleted meanwhile
-        self._waiting_for_final: dict[str, TaskInfo] = {}  # group members whose final task may yet be deleted
-        self._waiting_for_parts: dict[str, tuple[TaskInfo, list[str]]] = {}  # each with the ids of its parts
+        self._progress = DeletionProgress()
+        self._finder = PartFinder(tasks, self._progress.deleted, timeout)
 
     def result(self) -> Deleted:
-        parents = frozenset(parent for parent in self._deleted.values() if parent)
-        return Deleted(tuple(self._deleted), self._reasons, parents)
+        return self._progress.result()
 
     async def delete_id(self, id_: str, exact: bool) -> None:
         try:
-            task = await self._calls.get(id_, exact=exact, timeout=self._timeout)
+            task = await self._tasks.get(id_, exact=exact, timeout=self._timeout)
             exact = True  # from here on, the id is the one that the cluster stores
         except NotFound as error:
             if error.reason_code != Reason.RESULT_PRUNED:
@@ -255,9 +214,11 @@ class _Deletion:
             # found.
             status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
             task = TaskInfo.of(status)
-        if reason := await self._check_deletable(task):
+
+        reason = self._reason_to_keep(task) or await self._postpone_if_group_needs(task)
+        if reason:
             raise PreconditionFailed(f"cannot delete the task: {reason}")
-        self._seen.add(task.id)
+        self._progress.visited.add(task.id)
         await self._delete_with_parts(task, CONCURRENCY, exact)
 
     async def delete_each(self, tasks: AsyncIterator[TaskInfo], concurrency: int = CONCURRENCY) -> None:
@@ -271,109 +232,96 @@ class _Deletion:
 
     async def delete_postponed(self) -> None:
         """Delete the tasks that had to wait for others, until no further task can be deleted."""
-        while True:
-            ready = [task for task in self._waiting_for_final.values() if task.then in self._deleted]
-            ready += [
-                task for task, part_ids in self._waiting_for_parts.values() if not self._blocking_part(task, part_ids)
-            ]
-            if not ready:
-                return
-            for task in ready:
-                self._seen.remove(task.id)
-                self._waiting_for_final.pop(task.id, None)
-                self._waiting_for_parts.pop(task.id, None)
+        while ready := self._progress.pop_unblocked():
             for start in range(0, len(ready), CONCURRENCY):
                 await self._delete_batch(ready[start : start + CONCURRENCY])
 
     async def _delete_with_parts(self, task: TaskInfo, concurrency: int, exact: bool = True) -> None:
         """Delete the task's parts, and then the task. If a part is left, make the task wait for it instead."""
-        part_ids: list[str] = []  # filled by `_parts`
+        part_ids: list[str] = []  # filled by `_readable_parts`
         if task.is_workflow or task.group_size:
-            await self.delete_each(self._parts(task, part_ids, exact), concurrency)
-        if blocking_id := self._blocking_part(task, part_ids):
+            await self.delete_each(self._readable_parts(task, part_ids, exact), concurrency)
+        if blocking_id := self._progress.blocking_part(task, part_ids):
             relation = "group member" if task.group_size else "child"
-            self._reasons[task.id] = f"its {relation} {blocking_id} stays"
-            self._waiting_for_parts[task.id] = task, part_ids
+            self._progress.refuse(task.id, f"its {relation} {blocking_id} stays")
+            self._progress.retry_after_parts(task, part_ids)
             return
+
         if not self._dry_run:
-            await self._calls.dismiss(task.id, if_state=task.state, exact=exact, timeout=self._timeout)
-            await self._calls._delete_django_errors(task, self._timeout)
-        self._deleted[task.id] = task.parent
-        self._reasons.pop(task.id, None)
+            await self._tasks.dismiss(task.id, if_state=task.state, exact=exact, timeout=self._timeout)
+            await delete_django_errors(self._tasks._calls, task, self._timeout)
+        self._progress.mark_deleted(task)
 
-    def _blocking_part(self, task: TaskInfo, part_ids: list[str]) -> str:
-        """Return the id of a part that prevents the task's deletion, or "" if there is none.
-
-        A group member that only waits for the deletion of this task does not count, or each would wait for the other.
-        """
-        for id_ in part_ids:
-            if id_ in self._deleted or id_ in self._missing:
-                continue
-            postponed = self._waiting_for_final.get(id_)
-            if postponed is None or postponed.then != task.id:
-                return id_
-        return ""
-
-    async def _parts(self, task: TaskInfo, ids: list[str], exact: bool) -> AsyncIterator[TaskInfo]:
+    async def _readable_parts(self, task: TaskInfo, ids: list[str], exact: bool) -> AsyncIterator[TaskInfo]:
         """Yield the parts that the user may read, and refuse the others. The ids of both are appended to `ids`."""
         is_permission_checked = self._dry_run
         async for part in self._finder.parts(task):
             ids.append(part.id)
             if isinstance(part, Unreadable):
-                self._reasons[part.id] = "the user may not read its queue"
+                self._progress.refuse(part.id, "the user may not read its queue")
                 continue
             if not is_permission_checked:
                 # Probe whether the user may delete the task, so that `PermissionDenied` is raised before any part is
                 # gone. The probe deletes nothing, because a finished task is never "blocked".
                 with suppress(PreconditionFailed):
-                    await self._calls.dismiss(task.id, if_state="blocked", exact=exact, timeout=self._timeout)
+                    await self._tasks.dismiss(task.id, if_state="blocked", exact=exact, timeout=self._timeout)
                 is_permission_checked = True
             yield part
 
     async def _delete_batch(self, tasks: Sequence[TaskInfo]) -> None:
         # Wait for all, so that nothing is deleted after the call has raised an error.
-        for error in await asyncio.gather(*map(self._delete_listed, tasks), return_exceptions=True):
+        for error in await asyncio.gather(*map(self._delete_or_refuse, tasks), return_exceptions=True):
             if error is not None:
                 raise error
 
-    async def _delete_listed(self, task: TaskInfo) -> None:
+    async def _delete_or_refuse(self, task: TaskInfo) -> None:
         """Delete a task that a filter or a search for parts has found. A refusal is recorded, not raised."""
-        if task.id in self._seen:
+        if task.id in self._progress.visited:
             return
-        if task.is_partial_match:  # not marked as seen, since it may yet go as a part of a whole match
-            self._reasons[task.id] = "the text may be a part of a longer word, number or address; delete the task by id"
+        if task.is_partial_match:  # not marked as visited, since it may yet go as a part of a whole match
+            self._progress.refuse(
+                task.id, "the text may be a part of a longer word, number or address; delete the task by id"
+            )
             return
 
-        self._seen.add(task.id)
+        self._progress.visited.add(task.id)
         try:
-            if reason := await self._check_deletable(task):
-                self._reasons[task.id] = reason
+            reason = self._reason_to_keep(task) or await self._postpone_if_group_needs(task)
+            if reason:
+                self._progress.refuse(task.id, reason)
             else:
                 await self._delete_with_parts(task, concurrency=1)  # this task is already one of a batch
         except NotFound:
-            self._missing.add(task.id)
-            self._reasons.pop(task.id, None)
+            self._progress.mark_deleted_by_others(task)
         except UpgradeRequired:  # a subclass of `PreconditionFailed` that concerns all tasks
             raise
         except (PreconditionFailed, PermissionDenied) as error:
-            self._reasons[task.id] = error.message
+            self._progress.refuse(task.id, error.message)
 
-    async def _check_deletable(self, task: TaskInfo) -> str:
-        """Return why the task cannot be deleted now, or "". If it must wait for its final task, also record that."""
+    def _reason_to_keep(self, task: TaskInfo) -> str | None:
+        """Return why the task's state or the call's options forbid the deletion, if they do."""
         if task.state not in FINISHED:
             return f"it is {state_word(task.state, task.is_suspended)}"
         if task.time_ms >= self.finished_before_ms:
             return "it finished after the given time; a later finished-before time includes it"
         if self.spares_dead_letters and task.state == "failed":
             return "it is dead-lettered, and the filter names another state"
-        if self._among is not None and task.id not in self._among:
+        if self._confirmed_ids is not None and task.id not in self._confirmed_ids:
             return "it is not among the confirmed tasks"
-        # The client must check the group itself. Asked to delete a dead letter of an unfinished group, the cluster
-        # would only mark it as cancelled, and would still report success.
-        if task.then and task.then not in self._deleted:
-            with suppress(NotFound):
-                final_task = await self._calls.get(task.then, timeout=self._timeout)
-                if final_task.state != "done":
-                    self._waiting_for_final[task.id] = task
-                    return f"the final task of its group, {task.then}, still needs it"
-        return ""
+        return None
+
+    async def _postpone_if_group_needs(self, task: TaskInfo) -> str | None:
+        """If the final task of its group still needs the task, postpone the deletion and return the reason.
+
+        The client must check this itself. Asked to delete a dead letter of an unfinished group, the cluster would only
+        mark it as cancelled, and would still report success.
+        """
+        final_id = task.then
+        if not final_id or final_id in self._progress.deleted:
+            return None
+        with suppress(NotFound):
+            final_task = await self._tasks.get(final_id, timeout=self._timeout)
+            if final_task.state != "done":
+                self._progress.retry_after_final_task(task)
+                return f"the final task of its group, {final_id}, still needs it"
+        return None

@@ -22,11 +22,11 @@ def group_task_id(last_id: str, number: int) -> str:
     return f"{last_id}/{number:06}"
 
 
-def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
-    """Make the tasks members of the group whose final task is `last`, and return copies of them.
+def enroll(tasks: Iterable[Task], final_task: Task) -> list[Task]:
+    """Make the tasks members of the group of `final_task`, and return copies of them.
 
-    This sets each task's `id` and `then`, and adds any chosen ids to the payload of `last`. The copies let the same
-    task be listed twice.
+    This sets each task's `id` and `then`, and adds any chosen ids to the final task's payload. The copies let the
+    same task be listed twice.
     """
     if isinstance(tasks, Task | None):
         raise InvalidOption(f"a group needs a list of tasks, not {type(tasks).__name__}")
@@ -38,28 +38,28 @@ def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
         if _has_chosen_id(task):
             chosen[number] = task.id
         else:
-            task.id = group_task_id(last.id, number)
-        task.then = last.id
+            task.id = group_task_id(final_task.id, number)
+        task.then = final_task.id
         members.append(copy(task))
     if chosen:
-        open_list = last.payload[:-1]  # the JSON list without its closing bracket
-        last.payload = b"%b,%b]" % (open_list, json.dumps(chosen).encode())
+        open_list = final_task.payload[:-1]  # the JSON list without its closing bracket
+        final_task.payload = b"%b,%b]" % (open_list, json.dumps(chosen).encode())
     return members
 
 
-def chosen_ids(last: Task) -> dict[int, str]:
+def chosen_ids(final_task: Task) -> dict[int, str]:
     """Return the ids that the submitter of a group has chosen, by position."""
     try:
-        _args, _kwargs, chosen = json.loads(last.payload)
+        _args, _kwargs, chosen = json.loads(final_task.payload)
         return {int(number): str(id_) for number, id_ in chosen.items()}
     except (ValueError, TypeError, AttributeError):  # the payload has no such element
         return {}
 
 
-def member_ids(last: Task, chosen: dict[int, str]) -> list[str]:
-    """Return the ids of the tasks for which the final task `last` waits, in order."""
-    group = asked_id(last.id)  # without the prefix that the cluster adds after a clash of ids
-    return [chosen.get(number) or group_task_id(group, number) for number in range(last.waits_for)]
+def member_ids(final_task: Task, chosen: dict[int, str]) -> list[str]:
+    """Return the ids of the tasks for which the final task waits, in order."""
+    group = asked_id(final_task.id)  # without the prefix that the cluster adds after a clash of ids
+    return [chosen.get(number) or group_task_id(group, number) for number in range(final_task.waits_for)]
 
 
 def _has_chosen_id(task: Task) -> bool:

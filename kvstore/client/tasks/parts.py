@@ -29,9 +29,9 @@ class PartFinder:
 
     def __init__(self, calls: FindingCalls, deleted: Container[str], timeout: float | None) -> None:
         self._calls = calls
-        self._deleted = deleted
+        self._deleted_ids = deleted
         self._timeout = timeout
-        self._groups = _GroupScan(calls, timeout)
+        self._group_scan = _GroupScan(calls, timeout)
 
     async def parts(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
         async for part in self._group_members(task):
@@ -41,10 +41,11 @@ class PartFinder:
                 yield part
 
     async def _group_members(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
+        """Yield the members of the group whose final task this is. Their ids follow from its id and its payload."""
         final_task = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
         known_ids: set[str] = set()
         for id_ in member_ids(final_task, chosen_ids(final_task)):
-            if id_ in self._deleted:
+            if id_ in self._deleted_ids:
                 known_ids.add(id_)
             elif part := await self._read_part(task, id_):
                 known_ids.add(id_)
@@ -53,7 +54,7 @@ class PartFinder:
             return
 
         # The other members have expired, or got their ids through the low-level API.
-        for id_ in await self._groups.members(task):
+        for id_ in await self._group_scan.members(task):
             if id_ in known_ids:
                 continue
             if part := await self._read_part(task, id_):
@@ -62,29 +63,30 @@ class PartFinder:
     async def _children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
         """Yield a run's children. In place of a child that has expired, yield that child's children."""
         journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
-        starts = {}  # the journal entry that started each child, by the child's id
-        ends = {}  # the entry of each child's end, by the `key` that it shares with the start
+        start_entries = {}  # the journal entry that started each child, by the child's id
+        end_entries = {}  # the entry of each child's end, by the `key` that it shares with the start
         for entry in journal:
             if entry.kind == "child" and not entry.error:
-                starts[entry.data.decode()] = entry
+                child_id = entry.data.decode()
+                start_entries[child_id] = entry
             elif entry.kind == "child_end":
-                ends[entry.key] = entry
+                end_entries[entry.key] = entry
 
         async for child in self._calls.find_all(parent=run.id, timeout=self._timeout):
-            starts.pop(child.id, None)
+            start_entries.pop(child.id, None)
             yield child
 
         # The list has omitted the remaining children, so they are deleted, unreadable or expired.
-        for id_, start in starts.items():
-            if id_ in self._deleted:
+        for id_, start in start_entries.items():
+            if id_ in self._deleted_ids:
                 continue
             if part := await self._read_part(run, id_):
                 yield part
-            elif start.key in ends:
+            elif start.key in end_entries:
                 # The child has expired. Search only its lifetime, since another run may have had the same id at other
                 # times.
                 since = start.time_ms / 1000
-                until = (ends[start.key].time_ms + 1) / 1000
+                until = (end_entries[start.key].time_ms + 1) / 1000
                 async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
                     yield child
 
@@ -115,7 +117,7 @@ class _GroupScan:
     def __init__(self, calls: FindingCalls, timeout: float | None) -> None:
         self._calls = calls
         self._timeout = timeout
-        self._listed_period: tuple[int, int] | None = None  # in Unix milliseconds; it is never listed again
+        self._scanned_period: tuple[int, int] | None = None  # in Unix milliseconds; it is never listed again
         self._members: dict[str, dict[str, int]] = {}  # by final task: the ids, with their times of submission
         self._lock = asyncio.Lock()
 
@@ -123,14 +125,17 @@ class _GroupScan:
         since = final_task.submitted_ms
         until = final_task.time_ms + 1  # just after the final task finished
         async with self._lock:
-            # Extend the listed period, which is empty at first, at both ends.
-            listed_since, listed_until = self._listed_period or (since, since)
-            await self._list(since, listed_since)
-            await self._list(listed_until, until)
-            self._listed_period = min(since, listed_since), max(listed_until, until)
-        return [id_ for id_, submitted in self._members.get(final_task.id, {}).items() if submitted >= since]
+            # Scan only what is new. If 10 to 20 is scanned and 5 to 30 is needed, scan 5 to 10 and 20 to 30.
+            scanned_since, scanned_until = self._scanned_period or (since, since)
+            await self._scan_period(since, scanned_since)
+            await self._scan_period(scanned_until, until)
+            self._scanned_period = min(since, scanned_since), max(scanned_until, until)
 
-    async def _list(self, since_ms: int, until_ms: int) -> None:
+        # An older task belongs to an earlier final task that had the same id.
+        submission_times = self._members.get(final_task.id, {})
+        return [id_ for id_, submitted_ms in submission_times.items() if submitted_ms >= since]
+
+    async def _scan_period(self, since_ms: int, until_ms: int) -> None:
         if since_ms < until_ms:
             async for task in self._calls.find_all(since=since_ms / 1000, until=until_ms / 1000, timeout=self._timeout):
                 if task.then:

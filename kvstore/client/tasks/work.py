@@ -99,7 +99,7 @@ class WorkStream:
                         self._resolve_starts(message.started, is_started=True)
                         yield message
                 except ClientError as error:
-                    if not await self.resumption.may_resume(error):
+                    if not await self.resumption.wait_to_resume(error):
                         raise
                 if not self.reconnects:
                     return

@@ -84,7 +84,7 @@ async def follow_past_gaps(
     """
     revision_error: RevisionError | None = None  # why the last stream ended, if its revision was unreadable
     while True:
-        retained = await _skip_pruned(calls, name, after)
+        retained = await _find_retained_start(calls, name, after)
         if revision_error is not None and retained.from_revision <= request.from_revision:
             raise revision_error  # there is nothing to skip, so pruning was not the cause
         if retained.HasField("gap"):
@@ -94,21 +94,24 @@ async def follow_past_gaps(
             request.from_revision = retained.from_revision
             request.from_time = 0  # the revision replaces any start time
         try:
-            # Drop the stream's warnings of pruning. Pruning waits for this subscription, so they concern topics that it
-            # does not read.
-            stream = follow_lists(calls, request, calls.timeout, seen=request.from_revision - 1, report=lambda _: None)
-            async with aclosing(stream) as lists:
-                async for items in lists:
-                    last = items[-1]
+            known_revision = request.from_revision - 1
+            stream = follow_lists(calls, request, calls.timeout, known_revision, _ignore_warning)
+            async with aclosing(stream) as batches:
+                async for batch in batches:
+                    last = batch[-1]
                     if isinstance(last, Change):
                         after = max(after, (last.revision, last.sub))
-                    yield items
+                    yield batch
         except RevisionError as error:
             revision_error = error
         except (Unavailable, QuotaExceeded, RateLimited) as error:
             revision_error = None
             _resume_after(request, after)
             await _pause_after(error)
+
+
+def _ignore_warning(_text: str) -> None:
+    """Drop a warning of pruning. Pruning waits for this subscription, so the warning concerns other topics."""
 
 
 def _resume_after(request: FollowRequest, offset: Offset) -> None:
@@ -126,7 +129,7 @@ async def _pause_after(error: Exception) -> None:
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
+async def _find_retained_start(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
     """Query where the retained changes after an offset begin."""
     revision, sub = after
     request = TaskSkipPrunedRequest(name=name, after=Place(revision=revision, sub=sub))

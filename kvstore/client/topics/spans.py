@@ -8,7 +8,6 @@ from kvstore.client.types import Change, Message
 
 M = TypeVar("M", Message, Change)
 _DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
-_NO_KEY: Final = 0  # no object has this id(), so no open span has this key
 
 
 class _Delivery(NamedTuple):
@@ -39,24 +38,28 @@ class ConsumerSpans:
         return items if tracer() is None else self._around_async(items)
 
     def _around(self, items: Iterator[M]) -> Iterator[M]:
-        abandoned_key = self.leave()  # an earlier loop may have been left with `break`
-        self._end(abandoned_key)
+        self._end_abandoned_span()
         for item in items:
-            self._begin(item)
+            self._begin_span(item)
             yield item
-            self.leave()
-            self._end(id(item))
+            self.restore_context()
+            self._end_span(id(item))
 
     async def _around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
-        abandoned_key = self.leave()  # an earlier loop may have been left with `break`
-        self._end(abandoned_key)
+        self._end_abandoned_span()
         async for item in items:
-            self._begin(item)
+            self._begin_span(item)
             yield item
-            self.leave()
-            self._end(id(item))
+            self.restore_context()
+            self._end_span(id(item))
 
-    def _begin(self, item: Message | Change) -> None:
+    def _end_abandoned_span(self) -> None:
+        """End the span that is still current if an earlier loop was left with `break`."""
+        key = self.restore_context()
+        if key is not None:
+            self._end_span(key)
+
+    def _begin_span(self, item: Message | Change) -> None:
         from opentelemetry import context, propagate
 
         if isinstance(item, Message):
@@ -72,29 +75,29 @@ class ConsumerSpans:
         change = message.change
         attributes = {**self._attributes, "messaging.message.id": f"{change.revision}.{change.sub}"}
         key = id(item)
-        self._end(key)
+        self._end_span(key)
         span = start_processing(message.topic, message.topic, message.headers, attributes)
         self._open_spans[key] = span
         context.attach(context.set_value(_DELIVERY, _Delivery(self, key, span, outer_context)))
 
-    def _end(self, key: int) -> None:
+    def _end_span(self, key: int) -> None:
         if (span := self._open_spans.pop(key, None)) is not None:
             span.end()
 
-    def leave(self) -> int:
-        """If one of these spans is current, restore the context from before it, and return its key, or else _NO_KEY.
+    def restore_context(self) -> int | None:
+        """If one of these spans is current, restore the context from before it, and return its key, or else None.
 
         OpenTelemetry's `detach` would fail if the loop has moved to another thread or task since `attach`.
         """
         if tracer() is None:
-            return _NO_KEY
+            return None
         from opentelemetry import context, trace
 
         delivery = context.get_value(_DELIVERY)
         if not isinstance(delivery, _Delivery):
-            return _NO_KEY
+            return None
         if delivery.owner is not self or delivery.span is not trace.get_current_span():
-            return _NO_KEY
+            return None
         context.attach(delivery.outer_context)
         return delivery.key
 
@@ -104,9 +107,9 @@ class ConsumerSpans:
 
     def close(self, error: BaseException | None) -> None:
         """End all spans. `error` is what the loop's body has raised."""
-        current_key = self.leave()
-        span = self._open_spans.get(current_key)
+        current_key = self.restore_context()
+        span = None if current_key is None else self._open_spans.get(current_key)
         if span is not None and isinstance(error, Exception):
             set_error(span, error)
         for key in list(self._open_spans):
-            self._end(key)
+            self._end_span(key)

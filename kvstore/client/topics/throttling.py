@@ -10,7 +10,7 @@ from kvstore.client.errors import RateLimited
 T = TypeVar("T")
 
 
-async def until_admitted(call: Callable[[], Awaitable[T]]) -> T:
+async def retry_rate_limited(call: Callable[[], Awaitable[T]]) -> T:
     """Repeat an idempotent call for as long as it is rate limited."""
     while True:
         try:

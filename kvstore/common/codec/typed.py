@@ -1,8 +1,10 @@
-"""Converts a value whose sender and receiver both know its annotation.
+"""Converts a Python `value` to JSON `data` and back, if the sender and the receiver both know its annotation.
 
-`hint` is an annotation such as `list[int]`, and `kind` is that annotation without its parameters, such as `list`.
+    encode({date(2026, 1, 2)}, set[date])   ->  ["2026-01-02"]
+    decode(["2026-01-02"], set[date])       ->  {date(2026, 1, 2)}
 
-A *plain* type needs no conversion. A *record* is a dataclass or a pydantic model.
+`hint` is an annotation such as `set[date]`, and `origin` is that annotation without its parameters, such as `set`.
+A *plain* type, such as `list[int]`, needs no conversion. A *record* is a dataclass or a pydantic model.
 """
 
 import dataclasses
@@ -34,48 +36,50 @@ from kvstore.common.codec.losses import unique_dict
 from kvstore.common.codec.models import encode_model
 from kvstore.common.codec.scalars import decode_scalar, encode_scalar
 
-# If a dict's keys may be str or another type, 1 and "1" must stay apart. So 1 becomes the text '{"$key": 1}'.
-_KEY: Final = "$key"
-_WRAPPED_KEY_PREFIX: Final = f'{{"{_KEY}":'
-
+_KEY_FIELD: Final = "$key"
+_WRAPPED_KEY_PREFIX: Final = f'{{"{_KEY_FIELD}":'
+# The types of dict keys that are usually written as JSON
+_JSON_KEY_TYPES: Final = (int, float, bool, bytes, tuple, frozenset, timedelta, *UNIONS)
 
 _Convert = Callable[[Any, Any], Any]  # `encode` or `decode`
 
 
 def encode(value: Any, hint: Any) -> Any:
     """Convert a value of the type `hint` to JSON data. A value of another type is left for `json` to check."""
-    hint, kind = unwrap(hint)
+    hint, origin = unwrap(hint)
     if value is None or is_plain(hint):
         return value
-    if kind in UNIONS:
+    if origin in UNIONS:
         return _encode_union(value, union_members(hint))
-    if not isinstance(kind, type):
-        is_enum_literal = kind is Literal and isinstance(value, Enum)
+    if not isinstance(origin, type):
+        is_enum_literal = origin is Literal and isinstance(value, Enum)
         return value.value if is_enum_literal else value
-    if is_record(kind) and isinstance(value, kind):
-        return _encode_record(value, hint, kind)
+    if is_record(origin) and isinstance(value, origin):
+        return _encode_record(value, hint, origin)
     if not isinstance(value, list | tuple | set | frozenset | dict):
-        return encode_scalar(value, kind)
-    return _convert_items(encode, value, hint, kind)
+        return encode_scalar(value, origin)
+    return _convert_items(encode, value, hint, origin)
 
 
 def decode(data: Any, hint: Any) -> Any:
     """Return the value of the type `hint` that `data` stands for. Raises an exception if it cannot be one."""
-    hint, kind = unwrap(hint)
+    hint, origin = unwrap(hint)
     if data is None or is_plain(hint):
         return data
-    if kind in UNIONS:
+    if origin in UNIONS:
         return _decode_union(data, union_members(hint))
-    if not isinstance(kind, type):
+    if not isinstance(origin, type):
         return _decode_literal(data, hint)
-    if is_record(kind):
-        return _decode_record(data, hint, kind)
+    if is_record(origin):
+        return _decode_record(data, hint, origin)
 
-    items = _convert_items(decode, data, hint, kind)  # a scalar passes through unchanged
-    is_set_or_tuple = kind in SETS or issubclass(kind, tuple)
+    is_set_or_tuple = origin in SETS or issubclass(origin, tuple)  # JSON has turned it into a list
     if is_set_or_tuple and isinstance(data, list):
-        return _set_or_tuple(items, kind)
-    return decode_scalar(items, kind)  # a list or a dict passes through unchanged
+        return _make_set_or_tuple(_convert_items(decode, data, hint, origin), origin)
+
+    # Each step leaves alone what is meant for the other. The data's shape cannot decide, since bytes arrive as a dict.
+    data = _convert_items(decode, data, hint, origin)
+    return decode_scalar(data, origin)
 
 
 def _decode_literal(data: Any, hint: Any) -> Any:
@@ -89,51 +93,65 @@ def _decode_literal(data: Any, hint: Any) -> Any:
 # Containers
 
 
-def _convert_items(convert: _Convert, value: Any, hint: Any, kind: type) -> Any:
+def _convert_items(convert: _Convert, value: Any, hint: Any, origin: type) -> Any:
     """Convert the items of a container. A value that does not match the container type `hint` is left unchanged."""
     if isinstance(value, dict):
-        return _dict_items(convert, value, hint, kind)
+        return _convert_dict(convert, value, hint, origin)
     if not isinstance(value, list | tuple | set | frozenset):
         return value
 
     arguments = get_args(hint)
-    has_fixed_length = issubclass(kind, tuple) and ... not in arguments
+    has_fixed_length = issubclass(origin, tuple) and ... not in arguments  # tuple[int, str], not tuple[int, ...]
     if has_fixed_length:
-        declared = field_hints(hint).values() if _is_named_tuple(kind) else arguments
+        declared = field_hints(hint).values() if _is_named_tuple(origin) else arguments
         item_hints = chain(declared, repeat(Any))  # surplus items are left unchanged
         return list(map(convert, value, item_hints))
-    if kind in (tuple, *SEQUENCES, *SETS):
+    if origin in (tuple, *SEQUENCES, *SETS):
         item_hint = arguments[0] if arguments else Any
         return [convert(item, item_hint) for item in value]
     return value
 
 
-def _dict_items(convert: _Convert, value: dict[Any, Any], hint: Any, kind: type) -> dict[Any, Any]:
+def _convert_dict(convert: _Convert, value: dict[Any, Any], hint: Any, origin: type) -> dict[Any, Any]:
     arguments = get_args(hint)
-    if kind in MAPPINGS and arguments:
+    if origin in MAPPINGS and arguments:
         convert_key = encode_key if convert is encode else _decode_key
-        # The arguments are the key's type and the value's type.
-        pairs = [(convert_key(key, arguments[0]), convert(item, arguments[1])) for key, item in value.items()]
+        pairs = []
+        for key, item in value.items():
+            key_hint = arguments[0]
+            item_hint = arguments[1]
+            pairs.append((convert_key(key, key_hint), convert(item, item_hint)))
         return unique_dict(pairs)
 
-    hints = field_hints(hint) if issubclass(kind, dict) else {}  # the fields of a TypedDict
+    hints = field_hints(hint) if issubclass(origin, dict) else {}  # the fields of a TypedDict
     return {name: convert(item, hints.get(name, Any)) for name, item in value.items()}
 
 
-def _set_or_tuple(items: list[Any], kind: type) -> Any:
-    if _is_named_tuple(kind):
-        return kind(*items)
-    container = SETS.get(kind, tuple)
+def _make_set_or_tuple(items: list[Any], origin: type) -> Any:
+    if _is_named_tuple(origin):
+        return origin(*items)
+    container = SETS.get(origin, tuple)
     return container(items)
 
 
-def _is_named_tuple(kind: type) -> bool:
-    return hasattr(kind, "_fields")
+def _is_named_tuple(origin: type) -> bool:
+    return hasattr(origin, "_fields")
+
+
+# Dict keys
+#
+# JSON allows only text as a key:
+#
+#     annotation         key                  text
+#     date               date(2026, 1, 2)     2026-01-02      the encoded key is text already
+#     tuple[int, int]    (1, 2)               [1, 2]          any other key is written as JSON
+#     int | str          "1"                  1
+#     int | str          1                    {"$key": 1}     wrapped, to keep it apart from "1"
 
 
 def _is_union_with_str(hint: Any) -> bool:
-    hint, kind = unwrap(hint)
-    return kind in UNIONS and str in union_members(hint)
+    hint, origin = unwrap(hint)
+    return origin in UNIONS and str in union_members(hint)
 
 
 def encode_key(key: Any, hint: Any) -> Any:
@@ -143,7 +161,7 @@ def encode_key(key: Any, hint: Any) -> Any:
     if _is_union_with_str(hint):
         if is_text and not data.startswith(_WRAPPED_KEY_PREFIX):
             return data
-        return json.dumps({_KEY: data})
+        return json.dumps({_KEY_FIELD: data})
     if is_text:
         return data
 
@@ -151,17 +169,17 @@ def encode_key(key: Any, hint: Any) -> Any:
     is_parsed_on_arrival = hint not in (Any, object, str)
     if is_parsed_on_arrival or isinstance(data, list | dict):
         return json.dumps(data)
-    return data
+    return data  # `json` will turn the key into text, and the receiver will keep that text
 
 
 def _decode_key(text: str, hint: Any) -> Any:
     """Decode a dict key. JSON turns all keys into text, so a key of another type has to be parsed first."""
     if _is_union_with_str(hint):
-        data = json.loads(text)[_KEY] if text.startswith(_WRAPPED_KEY_PREFIX) else text
+        data = json.loads(text)[_KEY_FIELD] if text.startswith(_WRAPPED_KEY_PREFIX) else text
         return decode(data, hint)
 
-    hint, kind = unwrap(hint)
-    if kind in (int, float, bool, bytes, tuple, frozenset, timedelta, *UNIONS):  # such a key is usually JSON in text
+    hint, origin = unwrap(hint)
+    if origin in _JSON_KEY_TYPES:
         with suppress(ValueError):
             return decode(json.loads(text), hint)
 
@@ -171,35 +189,37 @@ def _decode_key(text: str, hint: Any) -> Any:
     except (ValueError, TypeError) as error:
         with suppress(ValueError):
             return decode(json.loads(text), hint)
-        raise error
+        raise error  # the text is not JSON either, so the first error says more
 
 
 # Dataclasses and pydantic models
 
 
-def _encode_record(value: Any, hint: Any, kind: type) -> Any:
+def _encode_record(value: Any, hint: Any, origin: type) -> Any:
     # For pydantic, `Page[int]` is a subclass of `Page`. An instance of the plain `Page` is accepted for it.
-    generic_model = getattr(kind, "__pydantic_generic_metadata__", {}).get("origin")
-    if type(value) not in (kind, generic_model):
-        raise TypeError(f"a {type(value).__name__} would arrive as a {kind.__name__}; name its class in the annotation")
-    if dataclasses.is_dataclass(kind):
+    generic_model = getattr(origin, "__pydantic_generic_metadata__", {}).get("origin")
+    if type(value) not in (origin, generic_model):
+        raise TypeError(
+            f"a {type(value).__name__} would arrive as a {origin.__name__}; name its class in the annotation"
+        )
+    if dataclasses.is_dataclass(origin):
         hints = field_hints(hint)
-        names = [field.name for field in dataclasses.fields(kind)]
+        names = [field.name for field in dataclasses.fields(origin)]
         return {name: encode(getattr(value, name), hints[name]) for name in names if hasattr(value, name)}
-    return encode_model(value, kind)
+    return encode_model(value, origin)
 
 
-def _decode_record(data: Any, hint: Any, kind: type[Any]) -> Any:
-    if not dataclasses.is_dataclass(kind):
-        return kind.model_validate_json(json.dumps(data))
+def _decode_record(data: Any, hint: Any, origin: type[Any]) -> Any:
+    if not dataclasses.is_dataclass(origin):
+        return origin.model_validate_json(json.dumps(data))
     if not isinstance(data, dict):
-        raise TypeError(f"{data!r} is not a {kind.__name__}")
+        raise TypeError(f"{data!r} is not a {origin.__name__}")
 
     hints = field_hints(hint)
     # Unknown fields are skipped, so that submitters can be deployed before workers.
-    fields = [field for field in dataclasses.fields(kind) if field.name in data]
+    fields = [field for field in dataclasses.fields(origin) if field.name in data]
     values = {field: decode(data[field.name], hints[field.name]) for field in fields}
-    record = kind(**{field.name: value for field, value in values.items() if field.init})
+    record = origin(**{field.name: value for field, value in values.items() if field.init})
     for field, value in values.items():
         if not field.init:
             object.__setattr__(record, field.name, value)  # the class may be frozen
@@ -209,24 +229,26 @@ def _decode_record(data: Any, hint: Any, kind: type[Any]) -> Any:
 # Unions
 
 
-def _encode_union(value: Any, members: list[Any]) -> Any:
+def _encode_union(value: Any, alternatives: list[Any]) -> Any:
     """Encode a value as the first type of the union that decodes back to the same value.
 
-    The data is tagged with that type's name, unless the decoder would choose that type anyway.
+    The data is tagged with that type's name, unless the decoder would choose that type anyway. For `str | date`,
+    the decoder takes "2026-01-02" for a str, so a date becomes {"$type": "date", "$value": "2026-01-02"}.
     """
-    if len(members) == 1:
-        return encode(value, members[0])
-    for member in members:
+    if len(alternatives) == 1:
+        return encode(value, alternatives[0])
+    for alternative in alternatives:
         with suppress(Exception):  # the value is not of this type
-            data = json.loads(json.dumps(encode(value, member)))  # the data as the receiver will see it
-            if _is_same(decode(data, member), value):
-                if _is_same(_decode_union(data, members), value):
-                    return data
-                return tagged(data, member)
+            data = json.loads(json.dumps(encode(value, alternative)))  # the data as the receiver will see it
+            round_trips = _is_same(decode(data, alternative), value)
+            if not round_trips:
+                continue
+            needs_tag = not _is_same(_decode_union(data, alternatives), value)
+            return tagged(data, alternative) if needs_tag else data
 
     # Fall back on the value's exact class, in case its instances cannot be compared for equality.
     value_class = type(value)
-    if value_class in members and not is_plain(value_class):
+    if value_class in alternatives and not is_plain(value_class):
         return tagged(encode(value, value_class), value_class)
     return value
 
@@ -235,22 +257,24 @@ def _is_same(arrived: Any, value: Any) -> bool:
     return type(arrived) is type(value) and bool(arrived == value)
 
 
-def _decode_union(data: Any, members: list[Any]) -> Any:
+def _decode_union(data: Any, alternatives: list[Any]) -> Any:
     """Decode as the type in the data's tag. Without a tag, prefer a plain type, and then the first that fits."""
     if isinstance(data, dict) and data.keys() == {TYPE_FIELD, VALUE_FIELD}:
-        named = [member for member in members if type_name(member) == data[TYPE_FIELD]]
-        members = named or members  # an unknown name is ignored
+        named = [alternative for alternative in alternatives if type_name(alternative) == data[TYPE_FIELD]]
+        if named:  # an unknown name is ignored
+            alternatives = named
         data = data[VALUE_FIELD]
-    if len(members) == 1:
-        return decode(data, members[0])
+    if len(alternatives) == 1:
+        return decode(data, alternatives[0])
 
-    plain_kinds = [kind_of(member) for member in members if is_plain(member)]
-    if any(kind in (type(data), Any, object) for kind in plain_kinds):
+    plain_origins = [kind_of(alternative) for alternative in alternatives if is_plain(alternative)]
+    if any(origin in (type(data), Any, object) for origin in plain_origins):
         return data
 
-    for member in members:
+    for alternative in alternatives:
         with suppress(Exception):  # the data is not of this type
-            value = decode(data, member)
-            if value is not data:  # `decode` may also return data of another type unchanged
+            value = decode(data, alternative)
+            is_converted = value is not data  # for data of another type, `decode` either raises or returns the data
+            if is_converted:
                 return value
     return data

@@ -22,7 +22,7 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
 from kvstore.client.errors import ClientError, InvalidRequest, NotFound, RequestTooLarge
 from kvstore.client.tasks import TaskInfo
-from kvstore.client.tasks.deleting import django_prefix
+from kvstore.client.tasks.django_errors import django_prefix
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import (
     BaseTaskBackend,

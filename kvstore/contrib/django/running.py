@@ -24,7 +24,7 @@ from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError
 from kvstore.client.logs import Logger, log_once
-from kvstore.client.tasks.deleting import django_prefix
+from kvstore.client.tasks.django_errors import django_prefix
 from kvstore.client.types import GetResult
 from kvstore.common.task_rules import RETRIES
 from kvstore.contrib.django import records

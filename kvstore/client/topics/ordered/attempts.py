@@ -39,21 +39,21 @@ class Failure(NamedTuple):
 class Attempts:
     """The failed attempts of the changes after the offset, during one turn (a subscriber's hold of the lock)."""
 
-    def __init__(self, turn: Turn, source: Subscription) -> None:
+    def __init__(self, turn: Turn, subscription: Subscription) -> None:
         self.failures: dict[Offset, Failure] = {}
         self._turn = turn
-        self._source = source
-        self._key = attempts_key(source.name)
-        self._has_retry_limit = source.HasField("retries")  # without a limit, the counts are kept only in memory
-        self._started: Offset | None = None  # the change whose start is recorded in the cluster
+        self._subscription = subscription
+        self._key = attempts_key(subscription.name)
+        self._has_retry_limit = subscription.HasField("retries")  # without a limit, the counts are kept only in memory
+        self._recorded_start: Offset | None = None  # the change whose start is recorded in the cluster
         self._suspects_left = 0  # after a crash, how many more changes get their start recorded
         # When the last attempt failed. After a takeover, the backoff counts from this subscriber's start.
         self._failed_at = time.monotonic()
 
     @property
-    def is_idle(self) -> bool:
+    def allows_fast_path(self) -> bool:
         """Whether the next change can be delivered without calling `start`."""
-        return not (self.failures or self._suspects_left or self._started)
+        return not (self.failures or self._suspects_left or self._recorded_start)
 
     async def open(self) -> None:
         """Take over the counts of the previous subscriber, and mark this one as active."""
@@ -77,59 +77,59 @@ class Attempts:
             self._suspects_left = SUSPECTS_MAX
         if record["started"]:
             revision, sub = record["started"]
-            self._count((revision, sub), SUBSCRIBER_GONE, is_final=False)
+            self._count_failure((revision, sub), SUBSCRIBER_GONE, is_final=False)
 
     async def close(self) -> None:
-        self._started = None
+        self._recorded_start = None
         await self._store(is_active=False)
 
     async def start(self, offset: Offset) -> None:
         """Record that a change is about to be delivered, if it has failed before or may have caused a crash."""
         revision, _ = offset
-        if revision > self._turn.first_revision:
+        if revision > self._turn.start_revision:
             self._suspects_left = 0  # this change was made after the crash, so it cannot have caused the crash
 
         is_suspect = self._suspects_left > 0 or offset in self.failures
         if self._has_retry_limit and is_suspect:
             self._suspects_left = max(self._suspects_left - 1, 0)
-            self._started = offset
+            self._recorded_start = offset
             await self._store()
 
     async def finish(self) -> None:
         """Record that the handler returned without crashing. Also drop the failure counts of committed changes."""
-        if self._started is not None:
-            await self._turn.flush()
-            started = self._started
-            self._started = None
-            if started > self._turn.offset:  # for a committed change, a leftover record is harmless
+        if self._recorded_start is not None:
+            await self._turn.flush_acks()
+            started = self._recorded_start
+            self._recorded_start = None
+            if started > self._turn.committed_offset:  # for a committed change, a leftover record is harmless
                 await self._store()
         self._forget_committed()
 
     async def fail(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
-        failure = self._count(offset, error, is_final=is_final, delay=delay)
-        self._started = None
+        failure = self._count_failure(offset, error, is_final=is_final, delay=delay)
+        self._recorded_start = None
         self._failed_at = time.monotonic()
         await self._store()
         return failure
 
-    def backoff(self, failure: Failure) -> float:
+    def backoff_left(self, failure: Failure) -> float:
         """Return the seconds that are left to wait before the next attempt."""
         return max(self._failed_at + self._delay(failure) - time.monotonic(), 0)
 
     def _delay(self, failure: Failure) -> float:
         if failure.delay is not None:
             return failure.delay
-        first = self._source.backoff_ms or BACKOFF_MS
-        longest = self._source.backoff_max_ms or BACKOFF_MAX_MS
+        first = self._subscription.backoff_ms or BACKOFF_MS
+        longest = self._subscription.backoff_max_ms or BACKOFF_MAX_MS
         doublings = min(failure.attempts - 1, 40)  # more would only make a huge number
         return min(first << doublings, longest) / 1000
 
-    def _count(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
+    def _count_failure(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
         attempts = 1
         if offset in self.failures:
             attempts += self.failures[offset].attempts
 
-        has_no_retries_left = self._has_retry_limit and attempts > self._source.retries
+        has_no_retries_left = self._has_retry_limit and attempts > self._subscription.retries
         if is_final or has_no_retries_left:
             failure = Failure(attempts, error, is_dead_letter=True, delay=delay)
         else:
@@ -138,11 +138,12 @@ class Attempts:
         return failure
 
     def _forget_committed(self) -> None:
-        self.failures = {offset: failure for offset, failure in self.failures.items() if offset > self._turn.offset}
+        committed = self._turn.committed_offset
+        self.failures = {offset: failure for offset, failure in self.failures.items() if offset > committed}
 
     async def _store(self, *, is_active: bool = True) -> None:
         if self._has_retry_limit:
             self._forget_committed()
             failures = [[*offset, *failure] for offset, failure in self.failures.items()]
-            value = json.dumps({"is_active": is_active, "started": self._started, "failures": failures})
+            value = json.dumps({"is_active": is_active, "started": self._recorded_start, "failures": failures})
             await self._turn.write(txn.put(self._key, value))

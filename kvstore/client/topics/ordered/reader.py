@@ -27,25 +27,23 @@ log = Logger(__name__)
 class ChangeReader:
     """Fills `pending` with the changes after an offset, or from the request's start point if there is no offset."""
 
-    def __init__(
-        self, calls: Calls, request: TaskSetSubscriptionRequest, after: Offset, changed: asyncio.Event
-    ) -> None:
+    def __init__(self, calls: Calls, request: TaskSetSubscriptionRequest, after: Offset, wakeup: asyncio.Event) -> None:
         self.pending: deque[Change] = deque()
         self.gap: MessagesPruned | None = None  # a gap that follows `pending`; reading pauses while it is set
         self.error: Exception | None = None  # the error that stopped reading; it is raised after `pending` is delivered
         self.backlog_end: Offset | None = None  # the last change that existed when reading began, once it is known
         self._calls = calls
         self._last_offset = after  # of the newest change that has been read
-        self._changed = changed  # wakes the subscriber
+        self._wakeup = wakeup  # wakes the subscriber
         self._has_room = asyncio.Event()
-        source = request.subscription
-        self._name = source.name
+        subscription = request.subscription
+        self._name = subscription.name
         self._pattern: re.Pattern[str] | None = None
-        if "*" in source.pattern or "?" in source.pattern:
-            self._pattern = re.compile(translate(source.pattern))
+        if "*" in subscription.pattern or "?" in subscription.pattern:
+            self._pattern = re.compile(translate(subscription.pattern))
 
-        self._reads_topics = bool(source.pattern)
-        self._request = FollowRequest(key=source.key, range_end=source.range_end)
+        self._reads_topics = bool(subscription.pattern)
+        self._request = FollowRequest(key=subscription.key, range_end=subscription.range_end)
         if after == NO_OFFSET:
             self._request.from_revision = request.from_revision
             self._request.from_time = request.from_time
@@ -65,32 +63,32 @@ class ChangeReader:
             await self._follow()
         except Exception as error:  # the subscriber's iteration raises this error
             self.error = error
-            self._changed.set()
+            self._wakeup.set()
 
     async def _follow(self) -> None:
-        async with aclosing(follow_past_gaps(self._calls, self._name, self._request, self._last_offset)) as lists:
-            async for items in lists:
-                if isinstance(items, MessagesPruned):
+        async with aclosing(follow_past_gaps(self._calls, self._name, self._request, self._last_offset)) as batches:
+            async for batch in batches:
+                if isinstance(batch, MessagesPruned):
                     await self._wait_for_room()
-                    self.gap = items
-                    self._changed.set()
-                elif isinstance(items[0], CaughtUp):  # this marker comes in a list of its own
+                    self.gap = batch
+                    self._wakeup.set()
+                elif isinstance(batch[0], CaughtUp):  # this marker comes in a list of its own
                     if self.backlog_end is None:
                         self.backlog_end = self._last_offset
-                elif changes := self._select(items):
+                elif changes := self._deliverable_changes(batch):
                     await self._wait_for_room()
                     self._last_offset = changes[-1].revision, changes[-1].sub
                     self.pending.extend(changes)
-                    self._changed.set()
+                    self._wakeup.set()
 
     async def _wait_for_room(self) -> None:
         while self.pending or self.gap is not None:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def _select(self, items: list[Change | CaughtUp]) -> list[Change]:
+    def _deliverable_changes(self, batch: list[Change | CaughtUp]) -> list[Change]:
         """Return the changes to deliver."""
-        changes = [item for item in items if isinstance(item, Change)]
+        changes = [item for item in batch if isinstance(item, Change)]
         # A subscriber to all keys must not see its own commits.
         changes = [change for change in changes if not change.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
 

@@ -6,6 +6,9 @@ read.
 
 Changes have two sources. `ChangeReader` reads them from the history, in order. `Redelivery` receives the dead letters
 that a user has retried, which are acknowledged as tasks and never move the offset.
+
+Delivery *rewinds* after a failure or a seek. Suppose that the program has received changes 5, 6 and 7, and reports that
+5 has failed. All three are delivered again. Until then, 6 and 7 are *withdrawn*: committing either would skip 5.
 """
 
 import asyncio
@@ -18,11 +21,12 @@ from kvstore.client import txn
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed, Unimplemented
-from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.ordered.attempts import Attempts, Failure
+from kvstore.client.topics.ordered.failed_commits import FailedCommits
 from kvstore.client.topics.ordered.reader import ChangeReader
 from kvstore.client.topics.ordered.redelivery import Redelivery
+from kvstore.client.topics.ordered.run_timer import RunTimer
 from kvstore.client.topics.ordered.turn import NO_OFFSET, Turn
 from kvstore.client.types import Change, Message
 from kvstore.common.key_ranges import contains, range_bounds
@@ -53,12 +57,12 @@ class Subscriber:
     """The active subscriber, during one turn."""
 
     def __init__(
-        self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
+        self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first_turn: bool
     ) -> None:
         """Start watching the lock, and receiving retried dead letters.
 
         request: holds the stored subscription, whose ID is 0 if the cluster has not registered it.
-        is_first: this is the program's first turn, so it holds no changes from an earlier one.
+        is_first_turn: this is the program's first turn, so it holds no changes from an earlier one.
         """
         self.turn = turn
         self._calls = calls
@@ -69,24 +73,20 @@ class Subscriber:
         self._redelivery = Redelivery(turn, tasks, self._subscription.name)
         self._reader: ChangeReader | None = None
 
-        self._delivered_offset = turn.offset  # the offset of the last change that was delivered
-        self._previous_offset = turn.offset  # the offset of the change before that one
-        self._handling: Change | None = None  # the last delivered change, until it is acknowledged or has failed
-        # True once delivery has restarted from an earlier offset. Changes that were delivered before the restart must
-        # then not be committed.
-        self._has_gone_back = not is_first
+        self._delivered_offset = turn.committed_offset  # the offset of the last change that was delivered
+        self._previous_offset = turn.committed_offset  # the offset of the change before that one
+        self._current_change: Change | None = None  # the last delivered change, until it is acknowledged or has failed
+        self._has_rewound = not is_first_turn  # a later turn begins by rewinding to the committed offset
         self._dead_letter_offset: Offset | None = None  # the offset of the newest dead letter
-        self._refused_offsets: set[Offset] = set()  # the uncommitted changes for which `done` has returned False
+        self._failed_commits = FailedCommits(self._subscription.name)
         # The offset at which this subscriber regained the lock. Changes up to it can no longer be committed.
-        self._regained_at_offset = NO_OFFSET if is_first else turn.offset
+        self._regained_at_offset = NO_OFFSET if is_first_turn else turn.committed_offset
 
-        self._run_timeout = self._subscription.run_timeout_ms / 1000  # 0 means no limit
-        turn.session.run_timeout = self._run_timeout
+        self._run_timer = RunTimer(self._subscription.run_timeout_ms / 1000)
+        turn.session.run_timeout = self._run_timer.seconds
         turn.is_paused = self._subscription.queue.paused
-        self._timer: asyncio.Task[None] | None = None  # enforces the run timeout of the change being handled
-        self._fired_timer: asyncio.Task[None] | None = None  # that task once it has fired; `_stop_timer` then spares it
 
-        self._lock_watch = asyncio.create_task(turn.watch())  # completes when the lock is lost
+        self._lock_watch = asyncio.create_task(turn.watch_lock())  # completes when the lock is lost
         self._background = [self._lock_watch]
         if self._is_registered:
             self._background.append(asyncio.create_task(self._redelivery.watch()))
@@ -96,19 +96,19 @@ class Subscriber:
 
     async def close(self, error: str = "") -> None:
         """Commit the acknowledgements and release the lock. If `error` is set, the change being handled fails."""
-        self._stop_timer()
+        self._run_timer.stop()
         try:
             # Ignore a failed commit: the next subscriber receives the uncommitted changes again.
             with suppress(TimeoutError, ClientError):
                 async with asyncio.timeout(self._calls.timeout):
-                    if self._fired_timer is not None:
-                        await self._fired_timer
-                    await self.turn.flush()
-                    if error and self._handling is not None:
-                        await self.failed(self._handling, error, is_final=False)
+                    if self._run_timer.expiry is not None:
+                        await self._run_timer.expiry
+                    await self.turn.flush_acks()
+                    if error and self._current_change is not None:
+                        await self.failed(self._current_change, error, is_final=False)
                     await self._redelivery.release()
                     await self._attempts.close()
-                    await self.turn.give_up()
+                    await self.turn.release_lock()
         finally:
             self.turn.end()
             for task in self._background:
@@ -134,62 +134,62 @@ class Subscriber:
         turn = self.turn
         if turn.is_over or turn.is_paused or turn.session.needs_pause:
             return None
-        if self._redelivery.waiting is not None:
+        if self._redelivery.next_attempt is not None:
             return None  # a retried dead letter comes first
-        if self._run_timeout or not self._attempts.is_idle:
+        if self._run_timer.is_enabled or not self._attempts.allows_fast_path:
             return None  # the attempt needs a timer, or its start must be recorded
         return self._deliver(reader.pending.popleft())
 
     def _deliver(self, change: Change) -> Change:
         self._previous_offset = self._delivered_offset
-        self._handling = change
+        self._current_change = change
         self._delivered_offset = change.event.kv.mod_revision, change.sub  # `_offset`, inlined for speed
         return change
 
     async def restart(self) -> None:
         """Begin an iteration. Changes that an earlier iteration delivered but did not commit are delivered again."""
         if self._reader is not None:
-            await self.turn.flush()
+            await self.turn.flush_acks()
             # Reuse the reader if possible, because a program that polls with a timeout restarts often.
-            if self._delivered_offset != self.turn.offset or self._reader.error is not None:
-                await self._read_after(self.turn.offset)
+            if self._delivered_offset != self.turn.committed_offset or self._reader.error is not None:
+                await self._rewind_to(self.turn.committed_offset)
 
     async def next(self) -> Change | MessagesPruned | None:
         """Wait for the next change or gap. Returns None once this subscriber has lost or released the lock.
 
-        The same gap is returned until `pass_gap` is called.
+        The same gap is returned until `skip_gap` is called.
         """
-        self._stop_timer()
-        if self._fired_timer is not None:
-            await asyncio.wait([self._fired_timer])
+        self._run_timer.stop()
+        if self._run_timer.expiry is not None:
+            await asyncio.wait([self._run_timer.expiry])
 
-        self._handling = None
+        self._current_change = None
         await self._attempts.finish()
         while not self.turn.is_over:
-            self.turn.changed.clear()
+            self.turn.wakeup.clear()
             if self._reader is None:
-                self._reader = ChangeReader(self._calls, self._request, self._delivered_offset, self.turn.changed)
+                self._reader = ChangeReader(self._calls, self._request, self._delivered_offset, self.turn.wakeup)
             if self.turn.session.needs_pause:  # the event loop has been blocked, or the lease may have expired
                 await self.turn.session.pause()
-            # Also wait if the lease is lost: `Turn.watch` will notice the loss and set `changed`.
+            # Also wait if the lease is lost: `Turn.watch_lock` will notice the loss and set `wakeup`.
             elif self.turn.is_paused or self.turn.session.is_lost:
-                await self.turn.changed.wait()
-            elif self._redelivery.waiting is not None:
-                self._handling = await self._redelivery.take()
+                await self.turn.wakeup.wait()
+            elif self._redelivery.next_attempt is not None:
+                self._current_change = await self._redelivery.start_next()
             elif self._reader.pending:
-                await self._deliver_or_dead_letter(self._reader)  # a delivery sets `_handling`
+                await self._deliver_or_dead_letter(self._reader)  # a delivery sets `_current_change`
             elif self._reader.gap is not None:
                 return self._reader.gap
             elif self._reader.error is not None:
                 raise self._reader.error
             else:
                 self._reader.request_more()
-                await self.turn.changed.wait()
-            if self._handling is not None:
-                return self._handling
+                await self.turn.wakeup.wait()
+            if self._current_change is not None:
+                return self._current_change
         return None
 
-    async def pass_gap(self, gap: MessagesPruned) -> None:
+    async def skip_gap(self, gap: MessagesPruned) -> None:
         if self._reader is not None:
             self._reader.gap = None
         await self._skip((gap.last_revision, END_OF_REVISION))
@@ -198,8 +198,8 @@ class Subscriber:
         """Skip the changes up to `offset`. Also commit `offset`, unless a delivered change is still uncommitted."""
         delivered_before = self._delivered_offset
         self._delivered_offset = max(offset, self._delivered_offset)
-        await self.turn.flush()
-        if delivered_before <= self.turn.offset:
+        await self.turn.flush_acks()
+        if delivered_before <= self.turn.committed_offset:
             await self.turn.advance(offset)
 
     async def _deliver_or_dead_letter(self, reader: ChangeReader) -> None:
@@ -212,15 +212,15 @@ class Subscriber:
                     self._dead_letter_offset = _offset(reader.pending.popleft())
                     await self._skip(self._dead_letter_offset)
                 return
-            backoff = self._attempts.backoff(failure)
+            backoff = self._attempts.backoff_left(failure)
             if backoff:
                 await asyncio.wait([self._lock_watch], timeout=backoff)  # a sleep that ends early if the lock is lost
 
         await self._attempts.start(_offset(change))
         if reader is self._reader and self._is_next(change):  # a restart may have come in between
             self._deliver(reader.pending.popleft())
-            if self._run_timeout:
-                self._timer = asyncio.create_task(self._time_out(change))
+            if self._run_timer.is_enabled:
+                self._run_timer.start(change, on_expiry=self._fail_overdue_change)
 
     def _is_next(self, change: Change) -> bool:
         """Return whether this very object is the next change to be delivered."""
@@ -229,27 +229,19 @@ class Subscriber:
         pending = self._reader.pending
         return bool(pending) and pending[0] is change
 
-    async def _time_out(self, change: Change) -> None:
+    async def _fail_overdue_change(self, change: Change) -> None:
         """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
-        await asyncio.sleep(self._run_timeout)
-        self._fired_timer = self._timer
-        self._timer = None
         try:
-            await self.turn.flush()
-            await self.failed(change, f"the attempt took longer than {self._run_timeout:g} s", is_final=False)
+            await self.turn.flush_acks()
+            await self.failed(change, f"the attempt took longer than {self._run_timer.seconds:g} s", is_final=False)
             await self._attempts.close()
-            await self.turn.give_up()
+            await self.turn.release_lock()
         except ClientError as error:
             self.turn.end(error)
 
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
     # Acknowledging and failing
 
-    def own(self, item: Change | Message) -> Change:
+    def validated_change(self, item: Change | Message) -> Change:
         """Return the `Change` that the handler passed in, unwrapping a `Message` if necessary.
 
         Raises `InvalidOption` for a change of another subscription, because committing it would skip unread changes.
@@ -257,9 +249,9 @@ class Subscriber:
         change = item.change if isinstance(item, Message) else item
         if not isinstance(change, Change):
             raise InvalidOption(f"expected a change that the subscription has delivered, not {item!r:.200}")
-        if change is self._handling:
+        if change is self._current_change:
             return change
-        may_have_been_delivered = self._has_gone_back or _offset(change) <= self._delivered_offset
+        may_have_been_delivered = self._has_rewound or _offset(change) <= self._delivered_offset
         if may_have_been_delivered:
             return change
 
@@ -269,79 +261,66 @@ class Subscriber:
             raise InvalidOption(f"the subscription {self._subscription.name} does not read the key {key!r:.200}")
         return change
 
-    def has(self, change: Change) -> bool:
+    def awaits_commit(self, change: Change) -> bool:
         """Return whether the change is uncommitted, and this subscriber may still commit it."""
         if change is self._redelivery.change:
-            return self._redelivery.is_held
-        return self._may_commit(change) and _offset(change) > self.turn.offset
+            return self._redelivery.is_attempt_open
+        return self._may_commit(change) and _offset(change) > self.turn.committed_offset
 
     def is_acknowledged(self, change: Change) -> bool:
         """Return whether an acknowledgement of this turn, sent or not, covers the change."""
         if change is self._redelivery.change or not self._may_commit(change):
             return False
-        return _offset(change) <= max(self.turn.offset, self.turn.newest_ack)
+        return _offset(change) <= max(self.turn.committed_offset, self.turn.acked_offset)
 
     def _may_commit(self, change: Change) -> bool:
-        return not self.turn.is_over and self._is_current(change)
+        return not self.turn.is_over and not self._is_withdrawn(change)
 
-    def _is_current(self, change: Change) -> bool:
-        """Return False for a change that was delivered before a seek or a failure.
-
-        Committing such a change would skip the changes that must be delivered again.
-        """
+    def _is_withdrawn(self, change: Change) -> bool:
+        """Return whether the change has just been dead-lettered, or has not been delivered again since a rewind."""
         offset = _offset(change)
         if offset == self._dead_letter_offset:
+            return True
+        if not self._has_rewound:
             return False
-        if self._has_gone_back:
-            return self._regained_at_offset < offset <= self._delivered_offset
-        return True
+        is_from_earlier_turn = offset <= self._regained_at_offset
+        return is_from_earlier_turn or offset > self._delivered_offset
 
     def _finish_handling(self, change: Change) -> None:
-        if change is self._handling:
-            self._handling = None
-            self._stop_timer()
+        if change is self._current_change:
+            self._current_change = None
+            self._run_timer.stop()
 
     async def done(
         self, change: Change, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
-        if change is self._handling:
-            self._stop_timer()
+        """Commit the change together with the program's writes, and return whether that has succeeded."""
+        if change is self._current_change:
+            self._run_timer.stop()
 
         if change is self._redelivery.change:
             is_done = await self._redelivery.done(operations, compares, tasks)
-        elif self._is_current(change):
+        elif self._is_withdrawn(change):
+            return False
+        else:
             is_done = await self.turn.advance(_offset(change), operations, compares, tasks)
             if is_done:
-                self._pass_refused(_offset(change))
-            elif self.has(change):
-                self._refused_offsets.add(_offset(change))
-        else:
-            return False
+                self._failed_commits.note_commit(_offset(change))
+            elif self.awaits_commit(change):
+                self._failed_commits.offsets.add(_offset(change))
 
         if is_done:
             self._finish_handling(change)
         return is_done
 
-    def _pass_refused(self, offset: Offset) -> None:
-        """Forget the refused changes that a commit of `offset` covers, and warn if it skips one."""
-        if not self._refused_offsets:
-            return
-        is_skipping = any(refused < offset for refused in self._refused_offsets)
-        self._refused_offsets = {refused for refused in self._refused_offsets if refused > offset}
-        if is_skipping:
-            advice = "call `done` again, `failed` to retry the change, or `ack` to skip it"
-            warn(
-                f"the subscription {self._subscription.name} has skipped a change whose `done` returned False; {advice}"
-            )
-
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
-        if change is not self._handling or change is self._redelivery.change:
+        if change is not self._current_change or change is self._redelivery.change:
             return False
-        needs_bookkeeping = self._timer or self._refused_offsets
+        needs_bookkeeping = self._run_timer.countdown or self._failed_commits.offsets
         if needs_bookkeeping or self.turn.is_over:
             return False
-        self._handling = None
+        self._current_change = None
         self.turn.ack(self._delivered_offset)
         return True
 
@@ -351,7 +330,7 @@ class Subscriber:
             await self._redelivery.done(operations=(), compares=(), tasks=())
         elif self._may_commit(change):
             self.turn.ack(_offset(change))
-            self._pass_refused(_offset(change))
+            self._failed_commits.note_commit(_offset(change))
 
     async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
         """Count a failed attempt, and deliver again from this change on. After its last attempt, dead-letter it."""
@@ -363,37 +342,37 @@ class Subscriber:
             return
 
         offset = _offset(change)
-        if not self.has(change) or offset <= self.turn.newest_ack:
+        if not self.awaits_commit(change) or offset <= self.turn.acked_offset:
             return
         if offset == self._delivered_offset:
-            self._go_back(change)
+            self._rewind_one(change)
         else:
-            await self._read_after(_offset_before(change))
+            await self._rewind_to(_offset_before(change))
 
         failure = await self._attempts.fail(offset, error, is_final=is_final, delay=delay)
         if failure.is_dead_letter and self._is_next(change):
             assert self._reader is not None
             await self._deliver_or_dead_letter(self._reader)  # now, since the program may be about to exit
 
-    def _go_back(self, last: Change) -> None:
+    def _rewind_one(self, last: Change) -> None:
         """Put the last delivered change back, so that it is delivered again."""
-        self._has_gone_back = True
+        self._has_rewound = True
         self._delivered_offset = self._previous_offset
-        self._refused_offsets.discard(_offset(last))
+        self._failed_commits.offsets.discard(_offset(last))
         if self._reader is not None:
             self._reader.pending.appendleft(last)
 
-    async def _read_after(self, offset: Offset) -> None:
+    async def _rewind_to(self, offset: Offset) -> None:
         """Discard the reader, so that delivery continues after `offset`."""
         if offset < self._delivered_offset:
-            self._has_gone_back = True
+            self._has_rewound = True
         self._delivered_offset = offset
-        self._refused_offsets = {refused for refused in self._refused_offsets if refused <= offset}
-        self._handling = None
-        self._stop_timer()
+        self._failed_commits.forget_after(offset)
+        self._current_change = None
+        self._run_timer.stop()
         reader = self._reader
         self._reader = None
-        self.turn.changed.set()
+        self.turn.wakeup.set()
         if reader is not None:
             await reader.close()
 
@@ -412,5 +391,5 @@ class Subscriber:
                 partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, timeout=None)
             )
         except PreconditionFailed:  # the subscription has changed, so it must be read again
-            await self.turn.give_up()
+            await self.turn.release_lock()
         return not self.turn.is_over

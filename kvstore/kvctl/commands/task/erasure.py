@@ -50,7 +50,7 @@ async def _may_have_django_errors(client: "Client") -> bool:
 
 async def _find_error_keys(client: "Client", ids: Collection[str]) -> dict[str, set[bytes]]:
     """Return the keys in the history that have held the errors of these tasks, by each task's prefix."""
-    from kvstore.client.tasks.deleting import django_prefix, is_django_attempt
+    from kvstore.client.tasks.django_errors import django_prefix, is_django_attempt
 
     task_prefixes = set(map(django_prefix, ids))
     keys_by_prefix: dict[str, set[bytes]] = {}
