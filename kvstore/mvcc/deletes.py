@@ -49,7 +49,7 @@ async def delete_keys(
     count = 0
     deleted_bytes = group.deleted_bytes
     # What came before counts too: this request's changes or the group's single deletions, whichever are more.
-    earlier_changes = max(group.request_changes, len(group.died))
+    earlier_changes = max(group.request_changes, len(group.deleted_keys))
     deletion_writer = _DeletionWriter(group, budget)
     is_big = False
 
@@ -66,12 +66,12 @@ async def delete_keys(
         if is_big:
             for keys, kvs in buffered_chunks:
                 for lease in leases_of(kvs):
-                    group.leases.deleted_unseen(lease)  # its index of keys is cleaned up in the background
+                    group.leases.schedule_sweep_of_bindings(lease)
                 await deletion_writer.add(keys, kvs)
             buffered_chunks = []
         await budget.pause_if_spent()
 
-    group.skip_stored(low, high)  # later scans of this group need not read the deleted rows
+    group.mark_range_empty(low, high)  # later scans of this group need not read the deleted rows
     if is_big:
         await deletion_writer.write()
         group.clear(low, high)
@@ -92,7 +92,7 @@ async def revoke(group: WriteGroup, lease: int) -> None:
     # readers, so treat this revoke as big in that case.
     is_big = bool(group.ended.get(lease))
 
-    for key in _read_ahead(group, group.leases.keys(lease)):
+    for key in _with_prefetching(group, group.leases.keys(lease)):
         kv = group.get_latest(key)
         if kv is not None and lease_of(kv) == lease:  # the lease's index may list keys that have left it
             keys.append(key)
@@ -105,7 +105,7 @@ async def revoke(group: WriteGroup, lease: int) -> None:
             is_big = True
         is_chunk_full = size > BIG_DELETE_BYTES or len(keys) >= _CHUNK
         if is_big and is_chunk_full:
-            group.hide_keys(keys)
+            group.mark_keys_stale(keys)
             await deletion_writer.add(keys, kvs)
             keys = []
             kvs = []
@@ -114,17 +114,17 @@ async def revoke(group: WriteGroup, lease: int) -> None:
             await budget.pause()
 
     if is_big:
-        group.hide_keys(keys)
+        group.mark_keys_stale(keys)
         await deletion_writer.add(keys, kvs)
         await deletion_writer.write()
         group.hide_lease(lease)
-        group.leases.end(lease, hidden_from=group.ended[lease])
+        group.leases.finish_large_revoke(lease, revision=group.ended[lease])
     else:
         await _delete_each(group, keys, kvs, budget)
-        group.leases.end(lease, hidden_from=0)  # the keys are deleted, so none needs hiding
+        group.leases.finish_small_revoke(lease)
 
 
-def _read_ahead(group: WriteGroup, keys: Iterator[bytes]) -> Iterator[bytes]:
+def _with_prefetching(group: WriteGroup, keys: Iterator[bytes]) -> Iterator[bytes]:
     """Yield the keys, and prefetch their KeyValues in chunks."""
     while chunk := list(islice(keys, _CHUNK)):
         group.read_ahead(chunk)
@@ -140,17 +140,19 @@ async def _delete_each(group: WriteGroup, keys: list[bytes], kvs: list[bytes], b
 
 @final
 class _KeyScan:
-    """Scans the live keys of a range.
+    """Scans the live keys of a range, as fast as is safe.
 
-    If the scan has no rows to filter out, all chunks after the first use the faster `Engine.unchecked_rows`.
+    The first chunk comes from an ordinary scan. If that scan has no rows to filter out, the next chunks come from
+    `Engine.unchecked_rows`, which is twice as fast but stops silently at a read error. So an ordinary scan takes over
+    where the fast one stops, and either confirms the end of the range or raises the error.
     """
 
     def __init__(self, group: WriteGroup, low: bytes, high: bytes | None) -> None:
         self._engine = group.store.engine
         self._scan = group.scan_latest(low, high)
         self._next_row, self._end_row = schema.latest_rows(low, high)
-        self._may_skip_checks = self._scan.is_unfiltered
-        self._unchecked: Iterator[tuple[bytes, bytes]] | None = None
+        self._may_use_fast_rows = self._scan.is_unfiltered
+        self._fast_rows: Iterator[tuple[bytes, bytes]] | None = None
 
     @property
     def done(self) -> bool:
@@ -158,16 +160,16 @@ class _KeyScan:
 
     def next(self) -> _Chunk:
         """Return the next keys and their KeyValues. An empty result does not mean that the scan is done."""
-        if self._unchecked is not None:
-            return self._next_unchecked(self._unchecked)
+        if self._fast_rows is not None:
+            return self._next_fast(self._fast_rows)
         rows = self._scan.rows(_CHUNK)
-        if self._may_skip_checks and not self._scan.done:
+        if self._may_use_fast_rows and not self._scan.done:
             last_row, _ = rows[-1]
             self._next_row = last_row + b"\0"
-            self._unchecked = self._engine.unchecked_rows(self._next_row, self._end_row)
+            self._fast_rows = self._engine.unchecked_rows(self._next_row, self._end_row)
         return [row[_KEY_AT:] for row, _ in rows], [kv for _, kv in rows]
 
-    def _next_unchecked(self, rows: Iterator[tuple[bytes, bytes]]) -> _Chunk:
+    def _next_fast(self, rows: Iterator[tuple[bytes, bytes]]) -> _Chunk:
         keys: list[bytes] = []
         kvs: list[bytes] = []
         size = 0
@@ -183,10 +185,9 @@ class _KeyScan:
         if keys:
             self._next_row = schema.LATEST + keys[-1] + b"\0"
         else:
-            # An unchecked scan also stops on a read error. Continue with a checked scan, which raises in that case.
             self._scan = StoredScan(self._engine.scan(self._next_row, self._end_row), ended={})
-            self._unchecked = None
-            self._may_skip_checks = False
+            self._fast_rows = None
+            self._may_use_fast_rows = False
         return keys, kvs
 
 
@@ -209,7 +210,7 @@ class _DeletionWriter:
         """Count the deletions in the write group, and buffer them until their rows would fill a file."""
         for start in range(0, len(keys), _CHUNK):
             chunk = keys[start : start + _CHUNK]
-            first_sub = self._group.count_deletions(chunk, kvs[start : start + _CHUNK])
+            first_sub = self._group.account_for_deletions(chunk, kvs[start : start + _CHUNK])
             self._chunks.append((chunk, first_sub))
             self._count += len(chunk)
             self._size += _DELETION_BYTES * len(chunk) + 2 * sum(map(len, chunk))

@@ -15,10 +15,10 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 # Maps each lease with stale rows (leases.py) to the revision of its revoke, or to 0 if only its index rows are stale.
 # The dict is replaced, never modified.
-Ended = dict[int, int]
+StaleLeases = dict[int, int]
 
 
-class Hidden(NamedTuple):
+class StaleRange(NamedTuple):
     """The range of `latest` that may contain stale rows from large revokes.
 
     It may be wider than necessary, and differs between members. It only decides which reads must check for such rows.
@@ -27,19 +27,19 @@ class Hidden(NamedTuple):
     low: bytes
     high: bytes
 
-    def union(self, other: "Hidden") -> "Hidden":
-        return Hidden(min(self.low, other.low), max(self.high, other.high))
+    def union(self, other: "StaleRange") -> "StaleRange":
+        return StaleRange(min(self.low, other.low), max(self.high, other.high))
 
     def overlaps(self, low: bytes, high: bytes) -> bool:
         return low < self.high and self.low < high
 
 
 # Empty; its bounds are reversed, so that a union with another range gives that range.
-NOWHERE: Final = Hidden(b"\xff", b"")
-ANYWHERE: Final = Hidden(b"", b"\xff")
+NOWHERE: Final = StaleRange(b"\xff", b"")
+ANYWHERE: Final = StaleRange(b"", b"\xff")
 
 
-def hides(ended: Ended, kv: bytes) -> bool:
+def hides(ended: StaleLeases, kv: bytes) -> bool:
     """Whether this row of `latest` is one that a large revoke has left behind."""
     message = KeyValue.FromString(kv)
     revoked_at = ended.get(message.lease)
@@ -47,7 +47,7 @@ def hides(ended: Ended, kv: bytes) -> bool:
     return revoked_at is not None and message.mod_revision <= revoked_at
 
 
-def load_ended(engine: Engine) -> Ended:
+def load_ended(engine: Engine) -> StaleLeases:
     rows = engine.scan(schema.META_ENDED, schema.after(schema.META_ENDED)).rest()
     return {schema.row_lease(row): schema.unpack_u64(value) for row, value in rows}
 
@@ -75,7 +75,7 @@ class LatestScan(ABC):
 class StoredScan(LatestScan):
     """Scans the live keys stored in `latest`, skipping the stale rows of large revokes."""
 
-    def __init__(self, scan: Scan, ended: Ended) -> None:
+    def __init__(self, scan: Scan, ended: StaleLeases) -> None:
         self._scan = scan
         self._ended = ended
         self.is_unfiltered = not ended

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, final
 from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.latest import NOWHERE, Ended
+from kvstore.mvcc.latest import NOWHERE, StaleLeases
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.scans import Scan
 from kvstore.mvcc.slices import Budget
@@ -34,6 +34,7 @@ from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
+_NOT_REVOKED: Final = 0  # in place of the revision of a large revoke, if only bindings are stale
 _ROW: Final = Struct(">qq")
 _KEY_AT: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
 
@@ -94,36 +95,36 @@ class LeaseOverlay:
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        self._rows: dict[int, LeaseRow | None] = {}  # the changed leases; None if the lease was revoked
+        self._changed_leases: dict[int, LeaseRow | None] = {}  # the changed leases; None if the lease was revoked
         self._bindings: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
         self._small_revokes: set[int] = set()  # leases whose bindings are all to be deleted
-        self._with_stale_rows: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
-        self._large_revokes: Ended = {}  # lease -> the revision of its revoke
+        self._with_stale_bindings: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
+        self._large_revokes: StaleLeases = {}  # lease -> the revision of its revoke
         self.changes: list[LeaseChange] = []
 
     def get(self, lease: int) -> LeaseRow | None:
-        if lease in self._rows:
-            return self._rows[lease]
+        if lease in self._changed_leases:
+            return self._changed_leases[lease]
         row = self._store.get(schema.lease_row(lease))
         return None if row is None else decode_row(row)
 
     def grant(self, lease: int, ttl: int) -> None:
         row = LeaseRow(ttl, remaining=0)
-        self._rows[lease] = row
+        self._changed_leases[lease] = row
         self.changes.append(LeaseChange(lease, row, granted=True))
 
     def checkpoint(self, lease: int, before: LeaseRow, remaining: int) -> None:
         row = LeaseRow(before.ttl, remaining)
-        self._rows[lease] = row
+        self._changed_leases[lease] = row
         self.changes.append(LeaseChange(lease, row, granted=False))
 
     def bind(self, lease: int, key: bytes, bound: bool) -> None:
         """Bind the key to the lease, or unbind it if `bound` is False."""
         self._bindings.setdefault(lease, {})[key] = bound
 
-    def deleted_unseen(self, lease: int) -> None:
+    def schedule_sweep_of_bindings(self, lease: int) -> None:
         """Note that a big delete has removed keys of this lease without unbinding them."""
-        self._with_stale_rows.add(lease)
+        self._with_stale_bindings.add(lease)
 
     def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Keys from `start` on that may be bound to the lease at this moment, in key order."""
@@ -135,22 +136,25 @@ class LeaseOverlay:
         stored = (key for key in _stored_keys(self._store.scan(low + start, high)) if key not in changed)
         return merge(stored, added)
 
-    def end(self, lease: int, hidden_from: int) -> None:
-        """Remove the lease. `hidden_from` is the revision of a large revoke, and 0 for a small one."""
-        self._rows[lease] = None
+    def finish_small_revoke(self, lease: int) -> None:
+        """Remove a lease whose keys have been deleted one by one."""
+        self._changed_leases[lease] = None
         self.changes.append(LeaseChange(lease, row=None, granted=False))
-        if hidden_from:
-            self._large_revokes[lease] = hidden_from
-        else:
-            self._small_revokes.add(lease)
-            self._bindings.pop(lease, None)
+        self._small_revokes.add(lease)
+        self._bindings.pop(lease, None)
+
+    def finish_large_revoke(self, lease: int, revision: int) -> None:
+        """Remove a lease whose keys count as deleted at `revision`, and leave their rows to LeaseSweeper."""
+        self._changed_leases[lease] = None
+        self.changes.append(LeaseChange(lease, row=None, granted=False))
+        self._large_revokes[lease] = revision
 
     def write(self, batch: WriteBatch) -> None:
         """Add all changes to the last batch of the group."""
         if not self._has_changes:
             return
 
-        for lease, row in self._rows.items():
+        for lease, row in self._changed_leases.items():
             if row is None:
                 batch.delete(schema.lease_row(lease))
             else:
@@ -170,13 +174,19 @@ class LeaseOverlay:
 
     @property
     def _has_changes(self) -> bool:
-        return bool(self._rows or self._bindings or self._small_revokes or self._with_stale_rows or self._large_revokes)
+        return bool(
+            self._changed_leases
+            or self._bindings
+            or self._small_revokes
+            or self._with_stale_bindings
+            or self._large_revokes
+        )
 
-    def _leases_to_sweep(self) -> Ended:
+    def _leases_to_sweep(self) -> StaleLeases:
         """Return the leases that this group leaves to LeaseSweeper, each with the revision of its revoke or 0."""
-        leases = sorted(self._with_stale_rows - self._small_revokes)
+        leases = sorted(self._with_stale_bindings - self._small_revokes)
         # Keep the revision of an earlier large revoke, whose rows must stay hidden.
-        to_sweep = {lease: self._store.ended.get(lease, 0) for lease in leases}
+        to_sweep = {lease: self._store.ended.get(lease, _NOT_REVOKED) for lease in leases}
         return to_sweep | self._large_revokes
 
     def committed(self) -> None:
@@ -186,7 +196,7 @@ class LeaseOverlay:
         to_sweep = self._leases_to_sweep()
         if to_sweep:
             self._store.ended = self._store.ended | to_sweep
-            self._store.newly_marked.update(to_sweep)
+            self._store.stale_since_sweep_began.update(to_sweep)
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
@@ -224,7 +234,7 @@ class LeaseSweeper:
         store = self._store
         engine = store.engine
         budget = store.background_budget()
-        store.newly_marked.clear()
+        store.stale_since_sweep_began.clear()
         for lease, revision in store.ended.items():
             await self._sweep(lease, revision, budget)
             await budget.pause_if_spent()
@@ -232,7 +242,7 @@ class LeaseSweeper:
                 return  # a snapshot has replaced the state, so these leases are out of date
 
         # Leases that got stale rows during this pass keep their `m ended/` row for the next pass.
-        unswept = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
+        unswept = {lease: store.ended[lease] for lease in sorted(store.stale_since_sweep_began)}
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
         for lease, revision in unswept.items():
@@ -240,28 +250,28 @@ class LeaseSweeper:
         store.write(batch)
         store.ended = unswept
         if not unswept:
-            store.hidden = NOWHERE  # readers need no longer check for stale rows
+            store.stale_range = NOWHERE  # readers need no longer check for stale rows
 
     async def _sweep(self, lease: int, revoked_at: int, budget: Budget) -> None:
         """Delete a lease's stale `k` rows, and the rows of `latest` that its revoke has hidden."""
         store = self._store
         engine = store.engine
         scan = store.scan(*schema.leased_rows(lease))
-        while rows := scan.keys(_CHUNK):
+        while binding_rows := scan.keys(_CHUNK):
             await engine.settle(budget)
             if store.engine is not engine:
                 return
 
             # Nothing awaits from here to the write, so no key can change between its check and its deletion.
             batch = engine.batch()
-            for row in rows:
-                key = row[_KEY_AT:]
+            for binding_row in binding_rows:
+                key = binding_row[_KEY_AT:]
                 kv = engine.get_latest(key)
                 message = None if kv is None else KeyValue.FromString(kv)
                 if message is None or message.lease != lease:  # the key was deleted, or has left the lease
-                    batch.delete(row)
+                    batch.delete(binding_row)
                 elif message.mod_revision <= revoked_at:
-                    batch.delete(row)
+                    batch.delete(binding_row)
                     batch.delete(schema.LATEST + key)
             store.write(batch)
             await budget.pause_if_spent()

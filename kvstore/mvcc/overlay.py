@@ -1,13 +1,17 @@
 """Scans within a write group: the live keys of the database, merged with the group's uncommitted changes.
 
-One entry can scan the same range thousands of times, so a scan must cost in proportion to the keys that it returns.
-Scans therefore remember the intervals in which they found only deleted or overwritten rows, and later scans skip them.
-RocksDB's own tombstones are invisible to a scan, and only make it slow. So after a slow step, the gaps between its rows
-are remembered too. That changes no result.
+A stored row is the byte "l" and a key, and holds that key's current KeyValue. The row is *dead* if the group has
+overwritten or deleted the key, or if its lease was revoked. An interval is *empty* if it has only dead rows or none.
 
-A row of `latest` is the byte "l" and a key, and holds that key's current KeyValue. A set of intervals is a sorted list
-of such rows: low, high, low, high, and so on. So a row lies within an interval if it would be inserted at an odd
-position. An interval is *obsolete* if it has no live stored rows.
+One log entry can scan the same range thousands of times, so a scan must cost in proportion to the keys that it returns.
+For example, the database has the keys a to z, and the group has deleted b to y. The first scan reads 26 rows, and
+remembers the gap between a and z as empty. Later scans read only two rows.
+
+RocksDB's own tombstones are invisible to a scan, and only make it slow. So after a slow step, all gaps between its rows
+are remembered. That changes no result.
+
+A set of intervals is a sorted list of their bounds: [b, d, m, p] stands for [b, d) and [m, p). So a row lies within an
+interval if it would be inserted at an odd position.
 """
 
 from bisect import bisect_left, bisect_right
@@ -47,7 +51,7 @@ class OverlayScan(LatestScan):
     """Scans the stored keys merged with a write group's changes. The group must not change during the scan.
 
     `overlay` maps each changed key to its KeyValue, or to None if deleted. `written` is the sorted list of its live
-    keys. `obsolete` lists the intervals known to have no live stored rows, and the scan adds those that it finds.
+    keys. `empty_intervals` lists the intervals known to be empty, and the scan adds those that it finds.
     """
 
     def __init__(
@@ -55,24 +59,24 @@ class OverlayScan(LatestScan):
         scan_stored: Callable[[bytes, bytes], LatestScan],
         overlay: dict[bytes, bytes | None],
         written: list[bytes],
-        obsolete: list[bytes],
+        empty_intervals: list[bytes],
         low: bytes,
         high: bytes | None,
         clock: Clock,
     ) -> None:
         self._clock = clock
-        self._scan_stored = scan_stored
+        self._open_stored_scan = scan_stored
         self._overlay = overlay
         self._written_keys = written
         # The positions in `written` of the keys that this scan has yet to return.
         self._next_written = bisect_left(written, low)
         self._written_end = len(written) if high is None else bisect_left(written, high)
-        self._obsolete = obsolete
+        self._empty_intervals = empty_intervals
         self._next_row, self._end_row = schema.latest_rows(low, high)  # the stored rows that are not read yet
         # The current scan of stored rows. It ends at `_scan_end`, where the next interval without live rows begins.
-        self._scan: LatestScan | None = None
+        self._stored_scan: LatestScan | None = None
         self._scan_end = self._end_row
-        self._has_skipped = False  # whether rows after `_next_row` were read and skipped
+        self._gap_has_dead_rows = False  # whether rows after `_next_row` were read and skipped
         self._buffered_rows: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
 
     @property
@@ -81,56 +85,56 @@ class OverlayScan(LatestScan):
         has_written_keys = self._next_written < self._written_end
         return not has_stored_rows and not has_written_keys
 
-    def _open_scan(self) -> LatestScan | None:
-        """Return a scan of the stored rows up to the next obsolete interval, or None if no rows are left."""
-        index = bisect_right(self._obsolete, self._next_row)
-        if index % 2:  # `_next_row` is within an obsolete interval, so skip to its end
-            self._next_row = self._obsolete[index]
+    def _scan_to_next_empty_interval(self) -> LatestScan | None:
+        """Return a scan of the stored rows up to the next empty interval, or None if no rows are left."""
+        index = bisect_right(self._empty_intervals, self._next_row)
+        if index % 2:  # `_next_row` is within an empty interval, so skip to its end
+            self._next_row = self._empty_intervals[index]
             index += 1
         if self._next_row >= self._end_row:
             return None
 
         self._scan_end = self._end_row
-        if index < len(self._obsolete):
-            self._scan_end = min(self._obsolete[index], self._end_row)
-        return self._scan_stored(self._next_row, self._scan_end)
+        if index < len(self._empty_intervals):
+            self._scan_end = min(self._empty_intervals[index], self._end_row)
+        return self._open_stored_scan(self._next_row, self._scan_end)
 
-    def _refill(self, count: int) -> None:
+    def _buffer_stored_rows(self, count: int) -> None:
         """Read the next stored rows into `_buffered_rows`, and note the intervals that later scans can skip."""
-        if self._scan is None:
-            self._scan = self._open_scan()
-        if self._scan is None:
+        if self._stored_scan is None:
+            self._stored_scan = self._scan_to_next_empty_interval()
+        if self._stored_scan is None:
             return
 
         began = self._clock()
-        rows = self._scan.rows(count)
+        rows = self._stored_scan.rows(count)
         is_slow = self._clock() - began > _STEP_NS + _ROW_NS * len(rows)
         # Fewer rows than requested may mean that the scan skipped the stale rows of a revoked lease.
-        is_short = len(rows) < count and not self._scan.is_unfiltered
-        notes_all_gaps = is_short or is_slow
+        may_have_skipped_stale_rows = len(rows) < count and not self._stored_scan.is_unfiltered
+        remembers_all_gaps = may_have_skipped_stale_rows or is_slow
 
         for row, kv in rows:
             key = row[1:]
             if key in self._overlay:  # the group has overwritten or deleted this row
-                self._has_skipped = True
+                self._gap_has_dead_rows = True
                 continue
-            if self._has_skipped or notes_all_gaps:
-                add_interval(self._obsolete, self._next_row, row)
+            if self._gap_has_dead_rows or remembers_all_gaps:
+                add_interval(self._empty_intervals, self._next_row, row)
             self._buffered_rows.append((row, kv))
             self._next_row = row + b"\0"
-            self._has_skipped = False
-        if is_short:  # the skipped rows may come after the last returned one
-            self._has_skipped = True
+            self._gap_has_dead_rows = False
+        if may_have_skipped_stale_rows:  # the skipped rows may come after the last returned one
+            self._gap_has_dead_rows = True
 
-        if self._scan.done:
-            add_interval(self._obsolete, self._next_row, self._scan_end)
+        if self._stored_scan.done:
+            add_interval(self._empty_intervals, self._next_row, self._scan_end)
             self._next_row = self._scan_end
-            self._scan = None
-            self._has_skipped = False
+            self._stored_scan = None
+            self._gap_has_dead_rows = False
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         if not self._buffered_rows and self._next_row < self._end_row:
-            self._refill(count)
+            self._buffer_stored_rows(count)
 
         # To keep the result sorted, merge in the group's keys only up to the last stored row read so far.
         merge_end_row = self._next_row

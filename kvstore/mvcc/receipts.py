@@ -3,12 +3,12 @@
 A *receipt* is the encoded outcome of one such write (state/receipts.py), with which a retry is answered.
 
     i                    -> for each generation: its number, the size of its receipts, and the size of its responses
-    i s GENERATION START -> the receipts of the keys that begin with START, each as LENGTHS END RECEIPT
+    i s GENERATION HEAD  -> the receipts of the keys that begin with HEAD, each as LENGTHS TAIL RECEIPT
     i k GENERATION KEY   -> a receipt that came when its shared row was full
     i r GENERATION KEY   -> a response that is large or may hold values
 
 With one row for each idempotency key, reading and writing that row would be most of the key's cost. So rows are shared.
-A key is split into START and END, where START is as long as the timestamp that a timed key begins with. The keys of one
+A key is split into HEAD and TAIL, where HEAD is as long as the timestamp that a timed key begins with. The keys of one
 millisecond therefore share a row, and an entry needs only a few rows for all of its receipts.
 
 A generation is a period of log time. It comes first in a row's key, so deleting a generation takes one range deletion
@@ -31,8 +31,8 @@ GENERATION_BYTES: Final = 4
 FULL_BYTES: Final = 3000
 
 # Where a receipt's name is split. The first part selects a shared row, and the rest selects the receipt in it.
-_END_AT: Final = GENERATION_BYTES + 14  # START has 14 bytes
-_LENGTHS: Final = Struct(">II")  # the lengths of END and of RECEIPT
+_HEAD_BYTES: Final = GENERATION_BYTES + 14  # the generation, and 14 bytes of the key
+_LENGTHS: Final = Struct(">II")  # the lengths of TAIL and of RECEIPT
 _SIZES: Final = Struct(">4sQQ")  # a generation, the size of its receipts, and the size of its responses
 
 
@@ -52,10 +52,10 @@ class ReceiptRows:
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         # Shared rows read so far, keyed by the first part of the name. A row that does not exist is cached as b"".
-        self._shared: dict[bytes, bytes] = {}
-        self._receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
+        self._shared_rows: dict[bytes, bytes] = {}
+        self._overflow_receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
         self._responses: dict[bytes, bytes] = {}
-        self._expired: list[bytes] = []  # the generations to delete at the commit
+        self._expired_generations: list[bytes] = []  # the generations to delete at the commit
         self._drops_responses = False
         self._sizes: dict[bytes, _Sizes] = {}  # by generation
         self.changed_bytes = 0  # the size of the receipts and responses that are not committed yet
@@ -63,10 +63,10 @@ class ReceiptRows:
         store.on_swap.append(self._load)  # called when a snapshot replaces the state
 
     def _load(self) -> None:
-        self._shared = {}
-        row = self._store.get(schema.RECEIPT) or b""
+        self._shared_rows = {}
+        encoded_sizes = self._store.get(schema.RECEIPT) or b""
         self._sizes = {}
-        for generation, receipts, responses in _SIZES.iter_unpack(row):
+        for generation, receipts, responses in _SIZES.iter_unpack(encoded_sizes):
             self._sizes[generation] = _Sizes(receipts, responses)
         self._update_total()
 
@@ -81,75 +81,75 @@ class ReceiptRows:
 
     def receipt(self, name: bytes) -> bytes | None:
         """Return the receipt of a name, or None. This also caches its shared row, which `put_receipts` relies on."""
-        start = name[:_END_AT]
-        end = name[_END_AT:]
-        shared_row = self._shared.get(start)
+        head = name[:_HEAD_BYTES]
+        tail = name[_HEAD_BYTES:]
+        shared_row = self._shared_rows.get(head)
         if shared_row is None:
-            shared_row = self._store.get(SHARED + start) or b""
-            self._shared[start] = shared_row
+            shared_row = self._store.get(SHARED + head) or b""
+            self._shared_rows[head] = shared_row
 
         # The substring test is fast, and rules out most names without parsing the row.
-        receipt = _find(shared_row, end) if end in shared_row else None
+        receipt = _find_receipt(shared_row, tail) if tail in shared_row else None
         if receipt is not None or len(shared_row) < FULL_BYTES:
             return receipt
         # The shared row is full, so the receipt may have a row of its own, uncommitted or stored.
-        row = RECEIPTS + name
-        return self._receipts.get(row) or self._store.get(row)
+        row_key = RECEIPTS + name
+        return self._overflow_receipts.get(row_key) or self._store.get(row_key)
 
     def is_stored(self, name: bytes) -> bool:
         """Whether a receipt is committed. Unlike `receipt`, this may be called outside of apply."""
-        shared_row = self._store.get(SHARED + name[:_END_AT]) or b""
-        return _find(shared_row, name[_END_AT:]) is not None or self._store.get(RECEIPTS + name) is not None
+        shared_row = self._store.get(SHARED + name[:_HEAD_BYTES]) or b""
+        return _find_receipt(shared_row, name[_HEAD_BYTES:]) is not None or self._store.get(RECEIPTS + name) is not None
 
     def has_any(self, names: list[bytes]) -> bool:
         """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
-        starts = {name[:_END_AT] for name in names}
-        shared_rows = self._shared
-        unread = [start for start in starts if start not in shared_rows]
-        for position, row in enumerate(self._store.engine.rows([SHARED + start for start in unread])):
-            shared_rows[unread[position]] = row or b""
+        heads = {name[:_HEAD_BYTES] for name in names}
+        shared_rows = self._shared_rows
+        unread_heads = [head for head in heads if head not in shared_rows]
+        for position, shared_row in enumerate(self._store.engine.rows([SHARED + head for head in unread_heads])):
+            shared_rows[unread_heads[position]] = shared_row or b""
 
-        starts_with_rows = {start for start in starts if shared_rows[start]}
-        if not starts_with_rows:
+        heads_with_rows = {head for head in heads if shared_rows[head]}
+        if not heads_with_rows:
             return False
-        return any(self.receipt(name) for name in names if name[:_END_AT] in starts_with_rows)
+        return any(self.receipt(name) for name in names if name[:_HEAD_BYTES] in heads_with_rows)
 
     def response(self, name: bytes) -> bytes | None:
-        row = RESPONSES + name
-        if row in self._responses:
-            return self._responses[row]
-        return None if self._drops_responses else self._store.get(row)
+        row_key = RESPONSES + name
+        if row_key in self._responses:
+            return self._responses[row_key]
+        return None if self._drops_responses else self._store.get(row_key)
 
     def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
         """Store receipts. Each name must have been looked up in this write group."""
-        shared_rows = self._shared
+        shared_rows = self._shared_rows
         pack = _LENGTHS.pack
         # Sizes are added up for each run of names of one generation.
         generation = names[0][:GENERATION_BYTES]
         size = 0
         for position, name in enumerate(names):
             if not name.startswith(generation):
-                self._grow(generation, receipt_bytes=size)
+                self._add_to_sizes(generation, receipt_bytes=size)
                 generation = name[:GENERATION_BYTES]
                 size = 0
 
-            start = name[:_END_AT]
-            end = name[_END_AT:]
+            head = name[:_HEAD_BYTES]
+            tail = name[_HEAD_BYTES:]
             receipt = receipts[position]
-            row = shared_rows[start]
-            if len(row) < FULL_BYTES:
-                shared_rows[start] = b"".join((row, pack(len(end), len(receipt)), end, receipt))
+            shared_row = shared_rows[head]
+            if len(shared_row) < FULL_BYTES:
+                shared_rows[head] = b"".join((shared_row, pack(len(tail), len(receipt)), tail, receipt))
             else:
-                self._receipts[RECEIPTS + name] = receipt
+                self._overflow_receipts[RECEIPTS + name] = receipt
             size += len(name) + len(receipt)
-        self._grow(generation, receipt_bytes=size)
+        self._add_to_sizes(generation, receipt_bytes=size)
 
     def put_response(self, name: bytes, response: bytes) -> None:
-        row = RESPONSES + name
-        self._responses[row] = response
-        self._grow(name[:GENERATION_BYTES], response_bytes=len(row) + len(response))
+        row_key = RESPONSES + name
+        self._responses[row_key] = response
+        self._add_to_sizes(name[:GENERATION_BYTES], response_bytes=len(row_key) + len(response))
 
-    def _grow(self, generation: bytes, receipt_bytes: int = 0, response_bytes: int = 0) -> None:
+    def _add_to_sizes(self, generation: bytes, receipt_bytes: int = 0, response_bytes: int = 0) -> None:
         sizes = self._sizes.get(generation)
         if sizes is None:
             sizes = _Sizes(receipts=0, responses=0)
@@ -163,7 +163,7 @@ class ReceiptRows:
         for generation in list(self._sizes):
             if generation not in generations:
                 del self._sizes[generation]
-                self._expired.append(generation)
+                self._expired_generations.append(generation)
 
     def drop_responses(self) -> None:
         """Delete all stored responses at the commit. Their receipts stay."""
@@ -175,23 +175,23 @@ class ReceiptRows:
 
     def write(self, batch: WriteBatch) -> None:
         """Move the changes into the batch that commits the write group."""
-        shared_rows = self._shared
-        self._shared = {}
-        if not (self.changed_bytes or self._expired or self._drops_responses):
+        shared_rows = self._shared_rows
+        self._shared_rows = {}
+        if not (self.changed_bytes or self._expired_generations or self._drops_responses):
             return
 
         if self._drops_responses:
             batch.delete_range(RESPONSES, schema.after(RESPONSES))
         put = batch.put
-        for start, value in shared_rows.items():
+        for head, value in shared_rows.items():
             if value:
-                put(SHARED + start, value)
-        for rows in (self._receipts, self._responses):
-            for row, value in rows.items():
-                put(row, value)
+                put(SHARED + head, value)
+        for rows in (self._overflow_receipts, self._responses):
+            for row_key, value in rows.items():
+                put(row_key, value)
 
         # Delete expired generations last, since this write group may just have written rows in them.
-        for generation in self._expired:
+        for generation in self._expired_generations:
             for kind in (SHARED, RECEIPTS, RESPONSES):
                 batch.delete_range(kind + generation, schema.after(kind + generation))
 
@@ -201,22 +201,22 @@ class ReceiptRows:
             encoded_sizes += _SIZES.pack(generation, sizes.receipts, sizes.responses)
         put(schema.RECEIPT, encoded_sizes)
 
-        self._receipts = {}
+        self._overflow_receipts = {}
         self._responses = {}
-        self._expired = []
+        self._expired_generations = []
         self._drops_responses = False
         self.changed_bytes = 0
         self._update_total()
 
 
-def _find(shared_row: bytes, end: bytes) -> bytes | None:
-    """Find a receipt in a shared row. `end` is the last part of the receipt's idempotency key."""
+def _find_receipt(shared_row: bytes, tail: bytes) -> bytes | None:
+    """Find a receipt in a shared row. `tail` is the last part of the receipt's idempotency key."""
     next_item_at = 0
     while next_item_at < len(shared_row):
-        end_bytes, receipt_bytes = _LENGTHS.unpack_from(shared_row, next_item_at)
-        end_at = next_item_at + _LENGTHS.size
-        receipt_at = end_at + end_bytes
+        tail_bytes, receipt_bytes = _LENGTHS.unpack_from(shared_row, next_item_at)
+        tail_at = next_item_at + _LENGTHS.size
+        receipt_at = tail_at + tail_bytes
         next_item_at = receipt_at + receipt_bytes
-        if shared_row[end_at:receipt_at] == end:
+        if shared_row[tail_at:receipt_at] == tail:
             return shared_row[receipt_at:next_item_at]
     return None

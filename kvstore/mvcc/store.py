@@ -31,7 +31,7 @@ from kvstore.mvcc import quotas, schema
 from kvstore.mvcc.encoding import ERASED_TAIL
 from kvstore.mvcc.engine import Engine, StoreCorrupt, StoreError, StoreInUse, UnknownStoreFormat, open_read_only
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.latest import ANYWHERE, NOWHERE, Ended, Hidden, LatestScan, StoredScan, hides, load_ended
+from kvstore.mvcc.latest import ANYWHERE, NOWHERE, LatestScan, StaleLeases, StaleRange, StoredScan, hides, load_ended
 from kvstore.mvcc.live import LiveBytes, load_live
 from kvstore.mvcc.reads.counts import COUNTS_MAX, WALKED_MIN, KeyCounts
 from kvstore.mvcc.reads.page_counts import PageCounts
@@ -127,7 +127,7 @@ class Reader(ABC):
 
     current_revision: int  # the newest revision that can be read by its number
     compact_revision: int  # the oldest revision that can be read by its number
-    ended: Ended  # leases whose stale rows are not removed yet, each with the revision of its revoke or 0
+    ended: StaleLeases  # leases whose stale rows are not removed yet, each with the revision of its revoke or 0
 
     @property
     @abstractmethod
@@ -201,11 +201,11 @@ class EngineReader(Reader):
 
     first_revision: int  # the oldest revision in the history, or 0 if nothing is pruned
     horizon: Horizon  # like `first_revision`, but by key, since a prefix may have a shorter retention
-    # For each key, the revision up to which its rows are deleted. This equals `horizon`, except that topics with limits
-    # may be pruned further.
+    # For each key, the revision up to which its rows may be deleted. This equals `horizon`, except that topics with
+    # limits may be pruned further.
     pruned: Horizon
     indexed_revision: int  # from this revision on, every change has its row of `versions`
-    hidden: Hidden  # the range of `latest` in which the keys of revoked leases may still have rows
+    stale_range: StaleRange  # the range of `latest` in which the keys of revoked leases may still have rows
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         self.engine = engine
@@ -229,7 +229,7 @@ class EngineReader(Reader):
 
     def may_hide(self, low: bytes, high: bytes | None) -> bool:
         """Whether a large revoke may have left stale rows of `latest` in the key range [low, high)."""
-        return self.hidden.overlaps(*schema.latest_rows(low, high))
+        return self.stale_range.overlaps(*schema.latest_rows(low, high))
 
     def has_lease(self, lease: int) -> bool:
         return self.engine.get(schema.lease_row(lease)) is not None
@@ -303,7 +303,7 @@ class ReadView(EngineReader):
         self.pruned = store.pruned
         self.indexed_revision = store.indexed_revision
         self.ended = store.ended
-        self.hidden = store.hidden
+        self.stale_range = store.stale_range
         self.auth = store.auth
         self.erasures = store.erasures
         self.cold = store.engine.cold  # prefetches rows from the disk in threads
@@ -402,8 +402,8 @@ class MvccStore(EngineReader):
     history: HistoryState  # the retention policy, and what it has pruned
     erasures: int  # how many erasures of old values were requested
     erased: int  # how many of these have finished rewriting their rows
-    # The revision up to which an earlier release has deleted the rows of `versions`, or 0. Until history/pruning.py has
-    # rebuilt them, nothing before the compact revision can be read.
+    # The revision up to which an earlier release has deleted the rows of `versions`, or 0. Until history/reindexing.py
+    # has rebuilt them, nothing before the compact revision can be read.
     versions_missing_until: int
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
@@ -421,7 +421,7 @@ class MvccStore(EngineReader):
         self.page_counts = PageCounts()
         self._cached_counts: list[KeyCounts] = []  # the cached key counts, newest first
         self._counts_in_progress: KeyCounts | None = None  # the key counts that a running scan is filling
-        self.newly_marked: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
+        self.stale_since_sweep_began: set[int] = set()  # leases that got stale rows since LeaseSweeper began its pass
         self._load()
 
     @classmethod
@@ -464,7 +464,7 @@ class MvccStore(EngineReader):
             self._make_visible(StateRow() if row is None else StateRow(*_STATE.unpack(row)))
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
-            self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
+            self.stale_range = ANYWHERE if any(self.ended.values()) else NOWHERE
             self.live = load_live(engine)
             self.deadlines = Deadlines(engine)
             self.auth = load_auth(engine)
@@ -513,9 +513,9 @@ class MvccStore(EngineReader):
         kvs: dict[bytes, bytes | None] = {}
         keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
         if len(keys) > 1 and not self.ended:
-            for at, row in enumerate(self.engine.latest_rows(keys)):
+            for position, row in enumerate(self.engine.latest_rows(keys)):
                 if row is None or row[0] != LARGE:  # a large value needs a second read, so it is left out
-                    kvs[keys[at]] = row
+                    kvs[keys[position]] = row
         return kvs
 
     def read_unexpired(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
@@ -539,7 +539,7 @@ class MvccStore(EngineReader):
         return expired_until if self.deadlines.earliest(expired_until) <= expired_until else 0
 
     def deadlines_from(self) -> bytes:
-        return self.deadlines.floor
+        return self.deadlines.scan_start
 
     def has_ttl_records(self) -> bool:
         return self.deadlines.has_records
@@ -584,20 +584,20 @@ class MvccStore(EngineReader):
         if counts is not self._counts_in_progress:
             return
         self._counts_in_progress = None
-        if counts.dropped or rows_scanned < self.options.count_walked_min:
+        if counts.is_outdated or rows_scanned < self.options.count_walked_min:
             return
 
-        counts.use()  # applies the changes that were committed during the scan
+        counts.apply_pending_changes()
         others = [cached for cached in self._cached_counts if not counts.covers(cached.low, cached.high)]
         self._cached_counts = [counts, *others[: COUNTS_MAX - 1]]
 
-    def update_counts(self, born: list[bytes], died: list[bytes]) -> None:
-        """Update the cached counts after a commit that created the keys `born` and deleted the keys `died`."""
+    def update_counts(self, created_keys: list[bytes], deleted_keys: list[bytes]) -> None:
+        """Update the cached counts after a commit that has created and deleted these keys."""
         in_progress = [] if self._counts_in_progress is None else [self._counts_in_progress]
         if not self._cached_counts and not in_progress:
             return
-        changes = [(schema.LATEST + key, 1) for key in born]
-        changes += [(schema.LATEST + key, -1) for key in died]
+        changes = [(schema.LATEST + key, 1) for key in created_keys]
+        changes += [(schema.LATEST + key, -1) for key in deleted_keys]
         for counts in self._cached_counts + in_progress:
             counts.commit(self.engine, changes)
 
@@ -638,7 +638,7 @@ class MvccStore(EngineReader):
         self.feature_level = other.feature_level
         self.seen = other.seen
         self.ended = other.ended
-        self.hidden = other.hidden
+        self.stale_range = other.stale_range
         self.live = other.live
         self.deadlines = other.deadlines
         self.auth = other.auth

@@ -28,7 +28,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, put_event
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
-from kvstore.mvcc.latest import NOWHERE, Hidden, LatestScan, StoredScan, hides
+from kvstore.mvcc.latest import NOWHERE, LatestScan, StaleRange, StoredScan, hides
 from kvstore.mvcc.leases import LeaseOverlay, lease_of
 from kvstore.mvcc.live import KEY_BYTES, LEASE_BYTES, mark_at, rows_bytes
 from kvstore.mvcc.overlay import OverlayScan, add_interval, covers
@@ -63,15 +63,15 @@ class WriteGroup(Reader):
         self._next_revision_varint = varint(self.current_revision + 1)  # the revision that the next change gets
         self._expired_until = 0  # the entry's time if a key may have expired by then, or else 0
 
-        # Caches of reads. A txn usually compares a key and then reads or writes it, so `_look_up` keeps its result.
+        # Caches of reads. A txn usually compares a key and then reads or writes it, so `_read_cached` keeps its result.
         self._prefetched: dict[bytes, bytes | None] = {}  # rows of `latest` that `read_ahead` has prefetched
-        self._last_key = b""
-        self._last_kv: bytes | None = None
-        self._obsolete: list[bytes] = []  # key intervals that scans skip, since they have no live stored rows
+        self._cached_key = b""
+        self._cached_kv: bytes | None = None
+        self._empty_intervals: list[bytes] = []  # key intervals that scans skip, since they have no live stored rows
         self._has_scanned = False
 
         # Changes of keys.
-        self._rows = store.engine.batch()
+        self._history_batch = store.engine.batch()
         self._buffered_versions: list[bytes] = []  # the puts' rows of `versions`; RocksDB inserts them faster together
         self._overlay: dict[bytes, bytes | None] = {}  # key -> its new KeyValue, or None if it was deleted
         self._large_bytes = store.options.large_bytes
@@ -79,9 +79,9 @@ class WriteGroup(Reader):
         self._sorted_keys: list[bytes] | None = None  # the overlay's live keys in order; built by the first scan
         self._cleared_intervals: list[bytes] = []  # the key intervals that big deletes have removed (overlay.py)
         self._created_keys: list[bytes] = []
-        self.died: list[bytes] = []  # keys that were deleted one by one
+        self.deleted_keys: list[bytes] = []  # keys that were deleted one by one
         self.ended = store.ended  # revoked leases whose keys may still have rows in `latest`
-        self._hidden = NOWHERE  # the range of stale rows from this group's revokes
+        self._stale_range = NOWHERE  # the range of stale rows from this group's revokes
 
         # Changes of other rows.
         self.leases = LeaseOverlay(store)
@@ -93,7 +93,7 @@ class WriteGroup(Reader):
         self.has_subscriptions = False  # whether the tasks include a subscription
         self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._cluster_changes: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
-        self._seen: dict[int, tuple[int, int]] = {}  # member ID -> (boot, sequence) of its last request
+        self._last_requests: dict[int, tuple[int, int]] = {}  # member ID -> (boot, sequence) of its last request
 
         # Events for watchers.
         self._emit_events = emit_events
@@ -104,7 +104,7 @@ class WriteGroup(Reader):
         self.user = ""
         self.is_metered = True  # False disables the memory limit for a response that every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
-        self._changes: list[AppliedEvent] = []
+        self._request_events: list[AppliedEvent] = []
         self._kvs_before_request: dict[bytes, bytes | None] = {}  # only for the keys that it has changed
         self._next_sub = 0  # also the number of changes that the request has made
         self._has_big_delete = False
@@ -112,7 +112,7 @@ class WriteGroup(Reader):
         # Costs and sizes.
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
-        self._live = store.live  # sizes counted by the quota at the start; the next two fields are running totals
+        self._base_sizes = store.live  # what the quota counted at the start; the next two are running totals
         self._live_bytes = store.live.keys
         self._written_bytes = store.live.written
         self._permanent_bytes = 0  # see `count_for_quota`
@@ -152,21 +152,21 @@ class WriteGroup(Reader):
         if key in self._prefetched:
             kv = self._prefetched[key]
             if kv is not None and kv[0] == LARGE:
-                kv = self._look_up(key, event_row=kv)  # the row only points to the event with the value
+                kv = self._read_cached(key, event_row=kv)  # the row only points to the event with the value
         else:
-            kv = self._look_up(key, event_row=None)
+            kv = self._read_cached(key, event_row=None)
 
         if kv is None or not self.ended:
             return kv
         return None if hides(self.ended, kv) else kv
 
-    def _look_up(self, key: bytes, event_row: bytes | None) -> bytes | None:
+    def _read_cached(self, key: bytes, event_row: bytes | None) -> bytes | None:
         """Read a KeyValue from the database. Pass `event_row` if the row that holds it is already known."""
-        if key != self._last_key:
+        if key != self._cached_key:
             engine = self.store.engine
-            self._last_kv = engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
-            self._last_key = key
-        return self._last_kv
+            self._cached_kv = engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
+            self._cached_key = key
+        return self._cached_kv
 
     def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
         """Scan the live keys in the database, ignoring this group's uncommitted changes."""
@@ -176,12 +176,14 @@ class WriteGroup(Reader):
         # An OverlayScan remembers which intervals have no live rows. That pays off only from the second scan on.
         is_first = not self._has_scanned
         self._has_scanned = True
-        has_stale_rows = bool(self._obsolete or self.ended)
+        has_stale_rows = bool(self._empty_intervals or self.ended)
         may_scan_directly = is_first and not has_stale_rows
         if may_scan_directly and not any(contains(low, high, key) for key in self._overlay):
             return self._scan_stored(*schema.latest_rows(low, high))
         clock = self.store.options.clock
-        return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high, clock)
+        return OverlayScan(
+            self._scan_stored, self._overlay, self._written_keys(), self._empty_intervals, low, high, clock
+        )
 
     def has_lease(self, lease: int) -> bool:
         return self.leases.get(lease) is not None
@@ -211,7 +213,7 @@ class WriteGroup(Reader):
 
     def seen(self, member: int) -> tuple[int, int]:
         """Return (boot, sequence) of the last applied request from this member."""
-        return self._seen.get(member) or self.store.seen.get(member) or _NEVER_SEEN
+        return self._last_requests.get(member) or self.store.seen.get(member) or _NEVER_SEEN
 
     # -- writing -------------------------------------------------------------------------------------
 
@@ -243,7 +245,7 @@ class WriteGroup(Reader):
 
     def see(self, member: int, identity: tuple[int, int]) -> None:
         """Record the (boot, sequence) of a request from this member as applied."""
-        self._seen[member] = identity
+        self._last_requests[member] = identity
 
     def _set_in_overlay(self, key: bytes, kv: bytes | None) -> None:
         """Change a key in the overlay, and keep the sorted list of its live keys up to date."""
@@ -258,7 +260,7 @@ class WriteGroup(Reader):
     def _add_event(self, key: bytes, event: bytes, is_delete: bool, prev: bytes | None) -> None:
         # A delete event's prev_kv comes from the previous revision, even if this request has already put the key.
         before = self._kvs_before_request.setdefault(key, prev)
-        self._changes.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
+        self._request_events.append(AppliedEvent(key, event, is_delete, before if is_delete else prev))
         self._count_event_bytes(len(event) + len(prev or b""))
 
     def _count_event_bytes(self, size: int) -> None:
@@ -267,7 +269,7 @@ class WriteGroup(Reader):
         if self._events_bytes > EVENTS_BYTES_MAX:
             self._emit_events = False
             self.events = []
-            self._changes = []
+            self._request_events = []
             self._kvs_before_request = {}
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:
@@ -293,7 +295,7 @@ class WriteGroup(Reader):
         sub = self._next_sub
         self._buffered_versions.append(schema.version_key(key, revision, sub))
         row = schema.event_row(revision, sub)
-        self._rows.put(row, event)
+        self._history_batch.put(row, event)
         if len(kv) >= self._large_bytes:
             self._large_event_rows[key] = row
         self._set_in_overlay(key, kv)
@@ -330,7 +332,7 @@ class WriteGroup(Reader):
         event = put_event(kv)
         self._buffered_versions.append(schema.version_key(key, revision, sub=0))
         row = schema.event_row(revision, sub=0)
-        self._rows.put(row, event)
+        self._history_batch.put(row, event)
         if len(kv) >= self._large_bytes:
             self._large_event_rows[key] = row
         if self._sorted_keys is None:
@@ -367,7 +369,7 @@ class WriteGroup(Reader):
         for key, kv, stored_ttl in zip(keys, kvs, self.ttls.get_many(keys), strict=True):
             if stored_ttl is not None and deadline_in(stored_ttl, kv) <= self._expired_until:
                 row = schema.ttl_record_row(self.current_revision + 1, key)
-                self._rows.put(row, self.ttl_records.expiry(key, stored_ttl))
+                self._history_batch.put(row, self.ttl_records.expiry(key, stored_ttl))
 
     def delete(self, key: bytes, prev: bytes) -> None:
         """Delete one live key, whose encoded KeyValue is `prev`."""
@@ -376,15 +378,15 @@ class WriteGroup(Reader):
         event = delete_event(key, self._next_revision_varint)
         revision = self.current_revision + 1
         sub = self._next_sub
-        self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
-        self._rows.put(schema.event_row(revision, sub), event)
+        self._history_batch.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
+        self._history_batch.put(schema.event_row(revision, sub), event)
         self._next_sub = sub + 1
 
         self._live_bytes -= len(prev) + KEY_BYTES
         if self.quotas is not None:
             self.quotas.delete(key, prev)
         self._set_in_overlay(key, None)
-        self.died.append(key)
+        self.deleted_keys.append(key)
         self.deleted_bytes += len(prev)
 
         lease = lease_of(prev)
@@ -395,20 +397,20 @@ class WriteGroup(Reader):
 
     def delete_many(self, keys: list[bytes], kvs: list[bytes]) -> None:
         """Like `delete` for each key, but faster."""
-        events = self.put_deletions(keys, self.count_deletions(keys, kvs))
+        events = self.put_deletions(keys, self.account_for_deletions(keys, kvs))
         for key in keys:
             self._set_in_overlay(key, None)
-        self.died += keys
+        self.deleted_keys += keys
         self.deleted_bytes += sum(map(len, kvs))
         if leases_of(kvs):  # a fast test that avoids parsing each KeyValue
             for key, kv in zip(keys, kvs, strict=True):
                 if lease := lease_of(kv):
                     self.leases.bind(lease, key, bound=False)
         if self._emit_events:
-            for at, key in enumerate(keys):
-                self._add_event(key, events[at], is_delete=True, prev=kvs[at])
+            for position, key in enumerate(keys):
+                self._add_event(key, events[position], is_delete=True, prev=kvs[position])
 
-    def count_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
+    def account_for_deletions(self, keys: list[bytes], kvs: list[bytes]) -> int:
         """Update the sub-revision, sizes and quotas for these deletions. Returns the first deletion's sub-revision.
 
         This writes no events.
@@ -423,9 +425,9 @@ class WriteGroup(Reader):
         return self._next_sub - len(keys)
 
     def put_deletions(self, keys: list[bytes], first_sub: int) -> list[bytes]:
-        """Write the rows of `versions` and `events` for deletions passed to `count_deletions`. Returns the events."""
+        """Write the rows of `versions` and `events` after `account_for_deletions`. Returns the events."""
         revision = self.current_revision + 1
-        batch = self._rows
+        batch = self._history_batch
         events = delete_events(keys, self._next_revision_varint)
         # RocksDB inserts rows faster if those of one kind follow each other.
         for row in schema.version_keys(keys, revision, first_sub):
@@ -462,14 +464,14 @@ class WriteGroup(Reader):
             del self._overlay[key]
         del written[first:end]
 
-    def skip_stored(self, low: bytes, high: bytes | None) -> None:
+    def mark_range_empty(self, low: bytes, high: bytes | None) -> None:
         """Note that all stored keys of [low, high) are deleted, so that later scans need not read them."""
-        add_interval(self._obsolete, *schema.latest_rows(low, high))
+        add_interval(self._empty_intervals, *schema.latest_rows(low, high))
 
-    def hide_keys(self, keys: list[bytes]) -> None:
+    def mark_keys_stale(self, keys: list[bytes]) -> None:
         """Prepare sorted keys for `hide_lease`: record their range, and mark any that are in the overlay as deleted."""
         if keys:
-            self._hidden = self._hidden.union(Hidden(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
+            self._stale_range = self._stale_range.union(StaleRange(*schema.latest_rows(keys[0], keys[-1] + b"\0")))
         for key in keys:
             if key in self._overlay:
                 self._set_in_overlay(key, None)
@@ -499,7 +501,7 @@ class WriteGroup(Reader):
             sizes_at_revision = self._live_bytes, self._written_bytes + rows_bytes(self._complete_batch())
         else:
             sizes_at_revision = mark_at(self.store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-        self._live = self._live.compacted(sizes_at_revision)
+        self._base_sizes = self._base_sizes.compacted(sizes_at_revision)
 
     @property
     def has_cluster_rows(self) -> bool:
@@ -544,9 +546,9 @@ class WriteGroup(Reader):
             return False
         self.current_revision += 1
         if self._emit_events:
-            changes = [] if self._has_big_delete else self._changes
+            changes = [] if self._has_big_delete else self._request_events
             self.events.append(RevisionEvents(self.current_revision, changes, self._has_big_delete))
-            self._changes = []
+            self._request_events = []
             self._kvs_before_request = {}
         self._next_sub = 0
         self._has_big_delete = False
@@ -556,28 +558,28 @@ class WriteGroup(Reader):
 
     def put_record(self, record: bytes) -> None:
         """Store the EntryRecord of the log entry that ended at the current revision. It may span several revisions."""
-        self._rows.put(schema.record_row(self.current_revision), record)
+        self._history_batch.put(schema.record_row(self.current_revision), record)
 
     # -- committing ----------------------------------------------------------------------------------
 
     @property
     def size_bytes(self) -> int:
         """The size of the group's rows, including the spilled ones, without the overlay."""
-        size: int = self._rows.size_in_bytes()
+        size: int = self._history_batch.size_in_bytes()
         if self.spills:
             size += self._written_bytes - self.store.live.written
         return size
 
     async def spill(self, budget: Budget) -> None:
         """Write the rows collected so far. They stay invisible until the commit."""
-        if self._rows.is_empty():
+        if self._history_batch.is_empty():
             return
         await self.store.engine.settle(budget)
         await fail_async("applyBeforeSpill")
         rows = self._complete_batch()
         self._written_bytes += rows_bytes(rows)
         self.store.write(rows)
-        self._rows = self.store.engine.batch()
+        self._history_batch = self.store.engine.batch()
         self.spills += 1
 
     def count_spilled(self, size: int) -> None:
@@ -588,15 +590,15 @@ class WriteGroup(Reader):
 
     def _complete_batch(self) -> WriteBatch:
         """Move the buffered rows of `versions` into the batch, count their puts, and return the batch."""
-        put = self._rows.put
+        put = self._history_batch.put
         self._puts += len(self._buffered_versions)
         for row in self._buffered_versions:
             put(row, schema.PUT)
         self._buffered_versions = []
-        return self._rows
+        return self._history_batch
 
     async def spill_if_large(self, budget: Budget) -> None:
-        if self._rows.size_in_bytes() >= SPILL_BYTES:
+        if self._history_batch.size_in_bytes() >= SPILL_BYTES:
             await self.spill(budget)
 
     def _add_to_totals(self, totals: Totals) -> None:
@@ -635,8 +637,8 @@ class WriteGroup(Reader):
             self._meters.pop().release()
 
     def _put_latest(self, batch: WriteBatch) -> None:
-        for at in range(0, len(self._cleared_intervals), 2):  # the list alternates between lower and upper bounds
-            batch.delete_range(self._cleared_intervals[at], self._cleared_intervals[at + 1])
+        for position in range(0, len(self._cleared_intervals), 2):  # lower and upper bounds alternate
+            batch.delete_range(self._cleared_intervals[position], self._cleared_intervals[position + 1])
         # Write single keys after the range deletions. Any overlay key in a deleted range was put after that deletion.
         put = batch.put
         large_bytes = self._large_bytes
@@ -672,7 +674,7 @@ class WriteGroup(Reader):
             else:
                 put(prefix + row, value)
 
-        for member, (boot, sequence) in self._seen.items():
+        for member, (boot, sequence) in self._last_requests.items():
             batch.put(schema.seen_row(member), schema.pack_pair(boot, sequence))
 
     def commit(self, applied_index: int, applied_term: int) -> None:
@@ -692,7 +694,7 @@ class WriteGroup(Reader):
                 self._live_bytes += LEASE_BYTES
             if change.row is None:
                 self._live_bytes -= LEASE_BYTES
-        live = self._live._replace(keys=self._live_bytes, written=self._written_bytes)
+        live = self._base_sizes._replace(keys=self._live_bytes, written=self._written_bytes)
         live.put(batch, self.store.live, self.current_revision)
 
         self.store.commit(
@@ -707,12 +709,12 @@ class WriteGroup(Reader):
         )
 
         # Bring what the store keeps in memory up to date with the batch.
-        if self._hidden is not NOWHERE:
-            self.store.hidden = self.store.hidden.union(self._hidden)
-            self.store.drop_counts(self._hidden.low, self._hidden.high)
+        if self._stale_range is not NOWHERE:
+            self.store.stale_range = self.store.stale_range.union(self._stale_range)
+            self.store.drop_counts(self._stale_range.low, self._stale_range.high)
         if self._cleared_intervals:
             self.store.drop_counts(self._cleared_intervals[0], self._cleared_intervals[-1])
-        self.store.update_counts(self._created_keys, self.died)
+        self.store.update_counts(self._created_keys, self.deleted_keys)
 
         self.leases.committed()
         if self.quotas is not None:
@@ -723,4 +725,4 @@ class WriteGroup(Reader):
         self.store.live = live
         self.store.feature_level = self.feature_level
         self.store.auth = self.auth.table
-        self.store.seen.update(self._seen)
+        self.store.seen.update(self._last_requests)

@@ -75,9 +75,10 @@ class Deadlines:
         self.is_used = bool(first_rows)  # False if the store has no TTL
         # False if the store has no TTL record.
         self.has_records = bool(engine.scan(schema.ttl_record_row(0), schema.after(schema.TTL_RECORD)).keys(1))
-        self.floor = first_rows[0] if first_rows else deadline_row(NEVER)  # no deadline is stored before this row key
-        self._earliest, _ = split_deadline(self.floor)
-        self._floor_is_first_row = True  # False if `floor` may be earlier than the first stored deadline
+        # No deadline is stored before this row key.
+        self.scan_start = first_rows[0] if first_rows else deadline_row(NEVER)
+        self._earliest, _ = split_deadline(self.scan_start)
+        self._starts_at_stored_row = True  # False if `scan_start` may be earlier than the first stored deadline
         # How many keys have been given a TTL since the store was opened. The leader uses this count to choose how fast
         # it deletes expired keys.
         self.created = 0
@@ -85,30 +86,30 @@ class Deadlines:
     def earliest(self, now: int) -> int:
         """Return the earliest deadline if it has passed, or else a time between `now` and that deadline.
 
-        If the first deadline row has been removed, this searches for the next one and moves `floor` forward.
+        If the first deadline row has been removed, this searches for the next one and moves `scan_start` forward.
         """
-        if self._earliest <= now and not self._floor_is_first_row:
+        if self._earliest <= now and not self._starts_at_stored_row:
             end = deadline_row(now + LOOK_AHEAD_NS)
-            first_rows = self._engine.scan(self.floor, end).keys(1)
+            first_rows = self._engine.scan(self.scan_start, end).keys(1)
             if first_rows:
-                self._move_floor(first_rows[0], is_first_row=True)
+                self._move_scan_start(first_rows[0], is_stored_row=True)
             else:
-                self._move_floor(end, is_first_row=False)
+                self._move_scan_start(end, is_stored_row=False)
         return self._earliest
 
-    def _move_floor(self, floor: bytes, is_first_row: bool) -> None:
-        self.floor = floor
-        self._earliest, _ = split_deadline(floor)
-        self._floor_is_first_row = is_first_row
+    def _move_scan_start(self, scan_start: bytes, is_stored_row: bool) -> None:
+        self.scan_start = scan_start
+        self._earliest, _ = split_deadline(scan_start)
+        self._starts_at_stored_row = is_stored_row
 
-    def changed(self, rows: dict[bytes, bool]) -> None:
+    def apply_changes(self, rows: dict[bytes, bool]) -> None:
         """Update the earliest deadline after a commit. `rows` maps deadline rows to True (added) or False (removed)."""
         for row, is_added in rows.items():
-            if is_added and row < self.floor:
+            if is_added and row < self.scan_start:
                 self.is_used = True
-                self._move_floor(row, is_first_row=True)
-            elif row == self.floor:
-                self._floor_is_first_row = is_added  # after a removal, `earliest` searches for the new first row
+                self._move_scan_start(row, is_stored_row=True)
+            elif row == self.scan_start:
+                self._starts_at_stored_row = is_added  # after a removal, `earliest` searches for the new first row
 
 
 @final
@@ -172,7 +173,7 @@ class TtlChanges:
         """Return the rows of the first `count` deadlines that have passed. Some may belong to cancelled TTLs."""
         end = deadline_row(now + 1)
         changed = self._changed_deadline_rows
-        scan = self._engine.scan(self._committed_deadlines.floor, end)
+        scan = self._engine.scan(self._committed_deadlines.scan_start, end)
         rows: list[bytes] = []
         while len(rows) < count and not scan.done:
             rows += [row for row in scan.keys(count) if row not in changed]
@@ -199,7 +200,7 @@ class TtlChanges:
 
     def committed(self) -> None:
         """Update the store's `Deadlines`. Call this once the batch is written."""
-        self._committed_deadlines.changed(self._changed_deadline_rows)
+        self._committed_deadlines.apply_changes(self._changed_deadline_rows)
         self._committed_deadlines.created += self._created
 
 

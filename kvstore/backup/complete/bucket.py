@@ -39,6 +39,9 @@ class Link:
     """The speed of an object store, estimated from past requests.
 
     There is no lock, because an update that is lost between threads does no harm.
+
+    For example, an upload of 4 MiB takes one second, so the window becomes 8 MiB. With a timeout of 4 seconds, a
+    request of up to 4 MiB then gets 4 seconds, and a request of 16 MiB gets 16 seconds.
     """
 
     def __init__(self) -> None:
@@ -109,7 +112,7 @@ class Bucket:
         """
         chunk_bytes = max(CHUNK_BYTES_MIN, size // CHUNKS_MAX)
         if not isinstance(data, bytes):
-            data = _whole_if_below(chunk_bytes, iter(data))
+            data = _join_if_small(chunk_bytes, iter(data))
         put = partial(self._driver.put, self._path(name), data, chunk_bytes)
         if isinstance(data, bytes):
             self._request(put, len(data))
@@ -200,7 +203,7 @@ class Bucket:
         time.sleep(RETRY_SECONDS * 3 ** (failures - 1))
 
 
-def _whole_if_below(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
+def _join_if_small(limit: int, pieces: Iterator[bytes]) -> bytes | Iterator[bytes]:
     """Join the pieces if they total at most `limit` bytes, so that a small file is sent in one retryable request."""
     pieces_read: list[bytes] = []
     for piece in pieces:

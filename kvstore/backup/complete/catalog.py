@@ -23,6 +23,7 @@ from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.backup.complete.timeline import (
     FOLDER,
     IDENTITY,
+    NO_HEARTBEAT,
     Base,
     Heartbeat,
     Part,
@@ -55,7 +56,7 @@ class Summary:
     term: int  # the term of the last entry; 0 if it is unknown
     keys: int | None  # the approximate number of keys at the timeline's end
     alive: Heartbeat
-    folder: str  # the name of the oldest file that identifies the destination folder, or "" if it has none
+    folder_identity: str  # the name of the oldest file that identifies the destination folder, or "" if it has none
 
     @property
     def name(self) -> str:
@@ -77,9 +78,14 @@ class Summary:
         return sum([base.size for base in self.bases]) + sum([part.size for part in self.parts])
 
     def supersedes(self, other: "Summary") -> bool:
-        """Whether this timeline's cluster has taken the place of the other one, as opposed to running beside it."""
-        has_ended = self.lineage.saw_end_of(other.name, other.folder, other.alive.time, self.name)
-        return has_ended and self.lineage.settles(other.name, other.end)
+        """Whether this timeline's cluster has taken the place of the other one, as opposed to running beside it.
+
+        For example, production is lost and restored, and the new timeline supersedes the old one. A staging cluster
+        that is restored from the same backups supersedes nothing, because production's heartbeat keeps advancing.
+        """
+        has_ended = self.lineage.saw_end_of(other.name, other.folder_identity, other.alive.time, self.name)
+        accounts_for_all_writes = self.lineage.settles(other.name, other.end)
+        return has_ended and accounts_for_all_writes
 
     def columns(self) -> list[str]:
         """Return the timeline's row in a table with the columns TITLES."""
@@ -102,7 +108,7 @@ class File(NamedTuple):
     header: Header
 
     @property
-    def source(self) -> str:
+    def name_in_lineage(self) -> str:
         """The name of this backup in a Lineage: its timeline's name, or its short name if it has no timeline."""
         return self.header.timeline or self.header.short_name
 
@@ -112,7 +118,7 @@ class File(NamedTuple):
 
     def is_covered_by(self, summary: Summary) -> bool:
         """Whether the timeline has all writes of this backup, or has deliberately discarded them."""
-        return self._is_contained_in(summary) or summary.lineage.settles(self.source, self.end)
+        return self._is_contained_in(summary) or summary.lineage.settles(self.name_in_lineage, self.end)
 
     def _is_contained_in(self, summary: Summary) -> bool:
         header = self.header
@@ -188,14 +194,14 @@ class Catalog:
 
         Return None if there is no such timeline.
         """
-        candidates = self._begun_by(time)
+        candidates = self._timelines_begun_by(time)
         for candidate in reversed(candidates):
             others = [other for other in candidates if other is not candidate]
             if all(candidate.supersedes(other) for other in others):
                 return candidate
         return None
 
-    def _begun_by(self, time: int | None) -> list[Summary]:
+    def _timelines_begun_by(self, time: int | None) -> list[Summary]:
         """Return the timelines that had begun at `time`, or the oldest one if none had."""
         if time is None:
             return self.timelines
@@ -208,9 +214,9 @@ class Catalog:
         A restore stores this, to record that it has knowingly discarded whatever it did not restore up to there.
         """
         ends = [(summary.name, summary.end) for summary in self.timelines]
-        ends += [(file.source, file.end) for file in self.files]
+        ends += [(file.name_in_lineage, file.end) for file in self.files]
         latest_ends = dict(sorted(ends))  # sorted, so that the furthest end of each name comes last and wins
-        heartbeats = {summary.name + summary.folder: summary.alive.time for summary in self.timelines}
+        heartbeats = {summary.name + summary.folder_identity: summary.alive.time for summary in self.timelines}
         return Lineage(parent="", settled=latest_ends, alive=heartbeats)
 
 
@@ -284,7 +290,9 @@ def _read_summary(timeline: Timeline, identity: str) -> Summary | None:
         return None
 
     header = _newest_base_header(timeline, bases)
-    summary = Summary(timeline, bases, parts, Lineage(), term=0, keys=None, alive=timeline.heartbeat(), folder=identity)
+    summary = Summary(
+        timeline, bases, parts, Lineage(), term=0, keys=None, alive=timeline.heartbeat(), folder_identity=identity
+    )
     if header is not None:
         summary = replace(summary, lineage=Lineage.decode(header.lineage), term=header.term, keys=header.keys)
     if parts:
@@ -306,7 +314,7 @@ def _with_last_part(summary: Summary) -> Summary:
     if is_newest:
         summary = replace(summary, keys=None)  # the base backup's number is outdated
 
-    has_heartbeat = summary.alive.time > 0
+    has_heartbeat = summary.alive.time > NO_HEARTBEAT
     is_after_heartbeat = has_heartbeat and part.last > summary.alive.entry
     with _ignoring_unreadable(), summary.timeline.open_part(part) as (header, _):
         if is_after_heartbeat and not header.has_heartbeats:

@@ -1,13 +1,15 @@
 """Tells a backup folder from the empty mount point that takes its place. Everything here blocks.
 
-The folder holds an empty file whose name is its identity, and each member notes that name in its data directory. An
-older identity is refused too, since it may have been left under the mount point. `kvctl backup init` creates a newer
-one. An object store needs none: its bucket is never created here, so a request to a vanished one fails by itself.
+Suppose that /mnt/backups is not mounted after a reboot. Backups would silently go to the empty directory on the local
+disk. To detect that, the real folder holds an empty file whose name is its *identity*: PREFIX and a time. Each member
+keeps a *note* in its data directory with the identity that it expects, and refuses a folder that lacks it.
 
-An identity is PREFIX and a time, so identities are compared as strings. A member's note is one of these, in ascending
-order:
+`kvctl backup init` gives a folder a newer identity, which members accept. An older identity is refused, since it may
+have been left under the mount point. An object store needs no identity, since a request to a vanished bucket fails.
 
-    ""              there is no note, so an empty folder is accepted and gets an identity
+A note has one of these values. They ascend as strings, and a folder is refused if its identity sorts before the note:
+
+    _NO_IDENTITY    there is no note, so an empty folder is accepted and gets an identity
     _IN_USE         the folder is known to be in use, so an empty folder is refused
     _UNCONFIRMED    the folder was empty though the cluster may have used it; backups work, but a problem is reported
     PREFIX + time   the folder must have this identity or a newer one
@@ -33,11 +35,12 @@ from kvstore.common.fsync import sync_directory
 log = structlog.get_logger(__name__)
 
 PREFIX: Final = IDENTITY
+_NO_IDENTITY: Final = ""
 _IN_USE: Final = PREFIX
 _UNCONFIRMED: Final = f"{PREFIX}{0:020}"  # the oldest possible identity
 _NOTE_PREFIX: Final = "destination-"  # how the name of a member's note begins
 _TOUCH_SECONDS: Final = 3600.0
-_FRESH_SECONDS: Final = 600  # how long a new identity can replace one that is dated in the future
+_RECENT_SECONDS: Final = 600  # how long a new identity can replace one that is dated in the future
 
 
 def _identity_at(seconds_ago: int) -> str:
@@ -59,14 +62,14 @@ def initialize(folder: Path, name: str = "") -> str:
 
 def newest(folder: Path) -> str:
     """Return a folder's identity, or "" if it has none."""
-    return max([path.name for path in folder.glob(f"{PREFIX}*[0-9]")], default="")
+    return max([path.name for path in folder.glob(f"{PREFIX}*[0-9]")], default=_NO_IDENTITY)
 
 
 def _is_confirmed(identity: str) -> bool:
     return identity > _UNCONFIRMED
 
 
-def _keep_fresh(file: Path) -> None:
+def _protect_from_cleanup(file: Path) -> None:
     """Touch the file now and then, so that a job that deletes old files does not take it."""
     with suppress(OSError):
         if file.stat().st_mtime < time.time() - _TOUCH_SECONDS:
@@ -102,12 +105,12 @@ class Identity:
         self._may_be_used = may_be_used
         self._lock = threading.Lock()
         path_hash = hashlib.sha256(os.fsencode(folder.absolute())).hexdigest()[:16]
-        self._note = data_dir / f"{_NOTE_PREFIX}{path_hash}"
+        self._note_file = data_dir / f"{_NOTE_PREFIX}{path_hash}"
 
     def expect(self) -> None:
         """Note that the folder is in use already, so that this member never takes an empty folder for it."""
-        if not self._note.exists():
-            self._remember(_IN_USE)
+        if not self._note_file.exists():
+            self._write_note(_IN_USE)
 
     def check(self) -> None:
         """Raise BucketError unless this is the known folder, a newly accepted one, or in its first use.
@@ -115,11 +118,13 @@ class Identity:
         This also gives a new folder its identity, updates the member's note, and sets `problem` and `is_unconfirmed`.
         """
         with self._lock:
-            noted = self._note.read_text() if self._note.exists() else ""
-            current = self._read_identity(noted) or self._create_identity(noted)
-            self.is_unconfirmed = current == _UNCONFIRMED
+            expected = self._note_file.read_text() if self._note_file.exists() else _NO_IDENTITY
+            actual = self._read_identity(expected)
+            if actual == _NO_IDENTITY:
+                actual = self._create_identity_if_first_use(expected)
+            self.is_unconfirmed = actual == _UNCONFIRMED
 
-            refusal = self._reason_to_refuse(noted, current)
+            refusal = self._reason_to_refuse(expected, actual)
             if refusal:
                 self.problem = refusal
                 raise BucketError(refusal)
@@ -128,9 +133,9 @@ class Identity:
                 self.problem = f"the backup folder lacked this cluster's earlier backups; {self._advice}"
             else:
                 self.problem = ""
-            if current != noted:
-                self._remember(current)
-        _keep_fresh(self._folder / current)
+            if actual != expected:
+                self._write_note(actual)
+        _protect_from_cleanup(self._folder / actual)
 
     def refresh(self) -> None:
         """Like `check`, but raise nothing. A refusal shows only in `problem`."""
@@ -141,36 +146,36 @@ class Identity:
     def _advice(self) -> str:
         return f"mount it, or accept it as it is with `kvctl backup init {self._folder}`"
 
-    def _read_identity(self, noted: str) -> str:
-        """Return the noted identity if the folder has it, or else the folder's newest identity, or ""."""
-        if _is_confirmed(noted) and (self._folder / noted).exists():
-            return noted
+    def _read_identity(self, expected: str) -> str:
+        """Return the expected identity if the folder has it, or else its newest identity, or _NO_IDENTITY."""
+        if _is_confirmed(expected) and (self._folder / expected).exists():
+            return expected
         return newest(self._folder)
 
-    def _create_identity(self, noted: str) -> str:
-        """Give the folder its first identity and return it. Return "" if the folder should have had one."""
-        if not _is_confirmed(noted) and _has_backups(self._folder):  # an earlier release wrote no identity
+    def _create_identity_if_first_use(self, expected: str) -> str:
+        """Give the folder its first identity and return it. Return _NO_IDENTITY if the folder should have had one."""
+        if not _is_confirmed(expected) and _has_backups(self._folder):  # an earlier release wrote no identity
             return initialize(self._folder)
-        if noted:
-            return ""
+        if expected != _NO_IDENTITY:
+            return _NO_IDENTITY
         identity = _UNCONFIRMED if self._may_be_used else _identity_at(seconds_ago=0)
         initialize(self._folder, identity)
         log.info("began a new backup folder", folder=str(self._folder))
         return identity
 
-    def _reason_to_refuse(self, noted: str, current: str) -> str:
-        """Return why a folder with the identity `current` must not be used, or "" if it may be."""
+    def _reason_to_refuse(self, expected: str, actual: str) -> str:
+        """Return why a folder with the identity `actual` must not be used, or "" if it may be."""
         # A note from a clock that ran ahead would outrank every new identity, so a recent one is accepted then too.
-        is_dated_in_future = noted >= _identity_at(seconds_ago=0)
-        oldest_accepted = _identity_at(seconds_ago=_FRESH_SECONDS) if is_dated_in_future else noted
-        if current < oldest_accepted:
+        is_dated_in_future = expected >= _identity_at(seconds_ago=0)
+        oldest_accepted = _identity_at(seconds_ago=_RECENT_SECONDS) if is_dated_in_future else expected
+        if actual < oldest_accepted:
             return f"the backup folder has vanished or was replaced; {self._advice}"
 
-        has_changed = noted and current != noted
+        has_changed = expected not in (_NO_IDENTITY, actual)
         if has_changed and not os.access(self._folder, os.W_OK):
             return f"cannot write to the backup folder {self._folder}; give it to the user with id {os.getuid()}"
         return ""
 
-    def _remember(self, name: str) -> None:
-        with disk.replacing(self._note) as file:
+    def _write_note(self, name: str) -> None:
+        with disk.replacing(self._note_file) as file:
             file.write(name.encode())

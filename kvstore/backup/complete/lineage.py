@@ -6,6 +6,11 @@ cluster was last known to run.
 The lineage is a row of the store, and only a restore writes that row. Every base backup has the lineage in its header.
 A later restore uses it to tell whether another timeline has writes that were neither restored nor deliberately
 discarded (catalog.py).
+
+For example, timeline A ends at entry 900, and an operator restores it to entry 700, which begins timeline B. The
+lineage of B has the parent A, and A is *settled* up to entry 900: 700 entries were restored, and 200 were knowingly
+discarded. If A later reaches entry 901, or its heartbeat advances, then its cluster was still running, and B has not
+replaced it.
 """
 
 import json
@@ -13,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import NamedTuple, Self
 
-from kvstore.backup.complete.timeline import started_at
+from kvstore.backup.complete.timeline import NO_HEARTBEAT, started_at
 
 
 class Position(NamedTuple):
@@ -39,21 +44,23 @@ class Lineage:
         Terms are compared as well as indexes. If a cluster was recreated from one member's data, that member may have
         held entries that a later leader overwrote on the other members.
         """
-        known = self.settled.get(name)
-        return known is not None and end.entry <= known.entry and end.term <= known.term
+        settled_end = self.settled.get(name)
+        return settled_end is not None and end.entry <= settled_end.entry and end.term <= settled_end.term
 
-    def saw_end_of(self, name: str, folder: str, heartbeat: int, own: str) -> bool:
-        """Whether the cluster of the timeline `name` has not run since this lineage's cluster took over from it.
+    def saw_end_of(self, name: str, folder_identity: str, heartbeat: int, own_timeline: str) -> bool:
+        """Whether the cluster of the timeline `name` has not run since a restore replaced it.
 
-        `heartbeat` is that timeline's current heartbeat in the folder with the identity `folder`. It is 0 if there is
-        none, and -1 if it cannot be read. `own` is the name of the timeline that has this lineage.
+        `heartbeat` is the current heartbeat of the timeline `name`, in the folder with this identity.
+        `own_timeline` is the timeline that has this lineage.
         """
-        known = self.alive.get(name + folder)
-        if known is None:
-            known = self.alive.get(name, started_at(own))  # without a record, the takeover was when `own` began
-        # An unreadable heartbeat is accepted only if the restore could not read it either. A missing one is always
-        # accepted, and any other must not have advanced.
-        return heartbeat == known or 0 <= heartbeat <= max(known, 0)
+        at_restore = self._heartbeat_at_restore(name, folder_identity, own_timeline)
+        return not _may_have_advanced(heartbeat, at_restore)
+
+    def _heartbeat_at_restore(self, name: str, folder_identity: str, own_timeline: str) -> int:
+        for key in (name + folder_identity, name):
+            if key in self.alive:
+                return self.alive[key]
+        return started_at(own_timeline)  # none was recorded, so use the time of the restore
 
     def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":
         """Return the lineage of a new cluster that continues the timeline `parent` from the position `at`.
@@ -66,16 +73,16 @@ class Lineage:
             ends.append((parent, at))
         settled = dict(self.settled)
         for name, end in ends:
-            known = settled.get(name, end)
-            settled[name] = Position(max(known.entry, end.entry), max(known.term, end.term))
+            settled_end = settled.get(name, end)
+            settled[name] = Position(max(settled_end.entry, end.entry), max(settled_end.term, end.term))
 
-        alive: dict[str, int] = {}
+        heartbeats: dict[str, int] = {}
         if parent:  # an older timeline without a known heartbeat was left when the parent began
-            alive = dict.fromkeys(self.settled, started_at(parent))
+            heartbeats = dict.fromkeys(self.settled, started_at(parent))
         # Recorded heartbeats override that default, and those of this restore override those of earlier ones.
-        alive.update(self.alive)
-        alive.update(left_behind.alive)
-        return Lineage(parent or self.parent, settled, alive)
+        heartbeats.update(self.alive)
+        heartbeats.update(left_behind.alive)
+        return Lineage(parent or self.parent, settled, heartbeats)
 
     def encode(self) -> str:
         return json.dumps(asdict(self), sort_keys=True, separators=(",", ":"))
@@ -93,3 +100,12 @@ class Lineage:
             return cls(str(document["parent"]), settled, alive)
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
             return cls()
+
+
+def _may_have_advanced(heartbeat: int, at_restore: int) -> bool:
+    if heartbeat == NO_HEARTBEAT:
+        return False
+    is_unreadable = heartbeat < 0
+    if is_unreadable:
+        return heartbeat != at_restore  # harmless only if the restore could not read the heartbeat either
+    return heartbeat > at_restore

@@ -67,7 +67,7 @@ def prune_files(
         raise BackupError("below feature level 2, a cluster cannot tell which are its own; see `kvctl feature-level`")
 
     retention = _Retention(newest, keep, schedules or {}, has_failed)
-    skipped: list[str] = []
+    problems: list[str] = []
     for name, _ in reversed(files):
         is_uncopied = name.startswith(UNCOPIED)
         plain_name = name.removeprefix(UNCOPIED)
@@ -77,29 +77,34 @@ def prune_files(
 
         header = describe(bucket, name).header
         if header is None:
-            if retention.is_full(is_uncopied):
-                skipped.append(f"{bucket.url(name)} is archived or cannot be read")
+            if retention.keeps_enough_for_every_schedule(is_uncopied):
+                problems.append(f"{bucket.url(name)} is archived or cannot be read")
             continue
         if not _is_same_cluster(header, newest):
             continue
         if plain_name > newest.file_name:  # names sort by time
             if header.time_ns > newest.time_ns + _CONCURRENT_NS:
-                skipped.append(f"{bucket.url(name)} is dated in the future")
+                problems.append(f"{bucket.url(name)} is dated in the future")
             continue
 
-        if retention.is_superseded(header) or retention.is_surplus(header, is_uncopied):
+        if retention.keeps_later_attempt_of(header) or retention.keeps_enough_newer_than(header, is_uncopied):
             bucket.delete(name)
             on_delete(name)
         else:
             retention.count_kept(header, is_uncopied)
 
-    if skipped:
-        raise BackupError(f"`keep` has skipped {len(skipped)} of the files; {skipped[-1]}")
+    if problems:
+        raise BackupError(f"`keep` has skipped {len(problems)} of the files; {problems[-1]}")
 
 
 @final
 class _Retention:
-    """Counts the backup files that are kept, newest first, and decides whether the next older one is needed."""
+    """Counts the backup files that are kept, newest first, and decides whether the next older one is needed.
+
+    For example, the schedule "hourly" keeps 3 backups, "daily" keeps 7, and an hourly job prunes with `keep` = 3. An
+    hourly file goes once 3 newer hourly files are kept, and a daily file once 7 newer daily files are kept. A file of
+    no schedule goes once any 7 newer successful files are kept.
+    """
 
     def __init__(self, newest: Header, keep: int, schedules: Mapping[str, int], has_failed: bool) -> None:
         self._keep = keep
@@ -123,24 +128,24 @@ class _Retention:
         if self._has_failed or not is_uncopied:
             self._last_kept = header
 
-    def is_full(self, is_uncopied: bool) -> bool:
+    def keeps_enough_for_every_schedule(self, is_uncopied: bool) -> bool:
         """Whether even the largest `keep` needs no further file of this kind."""
         if is_uncopied and self._uncopied_count >= self._largest_keep:
             return True
         return self._successful_count >= self._largest_keep
 
-    def is_surplus(self, header: Header, is_uncopied: bool) -> bool:
+    def keeps_enough_newer_than(self, header: Header, is_uncopied: bool) -> bool:
         """Whether enough newer files are kept."""
         schedule = _schedule_of(header)
         if is_uncopied or schedule not in self._keep_by_schedule:
-            return self.is_full(is_uncopied)
+            return self.keeps_enough_for_every_schedule(is_uncopied)
 
         schedule_keep = self._keep_by_schedule[schedule]
         if schedule_keep <= 0:  # this schedule keeps all its backups
             return False
         return self._successful_count >= self._keep and self._successful_by_schedule[schedule] >= schedule_keep
 
-    def is_superseded(self, header: Header) -> bool:
+    def keeps_later_attempt_of(self, header: Header) -> bool:
         """Whether the file of a later attempt of the same job is kept."""
         if not header.job:
             return False
@@ -178,26 +183,37 @@ def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Contai
     if not usable:
         return None
 
-    # Keep the newest base from which `since` can be restored, provided that enough newer bases follow it.
-    newer_bases_min = BASES_MIN - 1
-    candidates = usable[:-newer_bases_min]
-    old_enough = [base for base in candidates if base.time <= since]
-    oldest_needed = max(old_enough, default=bases[0])
-
+    oldest_needed = _oldest_needed_base(bases, usable, since)
     oldest_kept = oldest_needed
     folder = timeline.bucket.folder
     if folder is not None:  # a local disk, and not an object store
         _remove_abandoned(folder, ABANDONED_SECONDS)
-        # The log could use the free space and what it takes now. It gets a share of that, and must leave room for the
-        # reserve and for its next base backup. Give up the oldest bases until it fits.
-        room = shutil.disk_usage(folder).free + _size_kept_from(index=0, bases=bases, parts=parts)
-        limit = min(room // DISK_SHARE, room - reserve_bytes(folder, store_bytes) - store_bytes)
+        limit = _log_bytes_max(folder, _size_kept_from(index=0, bases=bases, parts=parts), store_bytes)
+        # Give up the oldest bases until the log fits. The newest usable base always stays.
         for base in usable:
             if base > oldest_kept and _size_kept_from(oldest_kept.last, bases, parts) > limit:
                 oldest_kept = base
 
     _delete_before(timeline, oldest_kept.last, bases, parts)
     return oldest_kept if oldest_kept > oldest_needed else None
+
+
+def _oldest_needed_base(bases: list[Base], usable: list[Base], since: int) -> Base:
+    """Return the newest usable base from which `since` can be restored, or the oldest base if there is none.
+
+    With bases from Monday, Wednesday and Friday, restoring Thursday needs Wednesday's base. The result for Saturday is
+    Wednesday's base too, because BASES_MIN bases must stay.
+    """
+    newer_bases_min = BASES_MIN - 1
+    candidates = usable[:-newer_bases_min]
+    old_enough = [base for base in candidates if base.time <= since]
+    return max(old_enough, default=bases[0])
+
+
+def _log_bytes_max(folder: Path, log_bytes: int, store_bytes: int) -> int:
+    """Return the log's share of the disk. It must also leave room for the reserve and for its next base backup."""
+    available = shutil.disk_usage(folder).free + log_bytes
+    return min(available // DISK_SHARE, available - reserve_bytes(folder, store_bytes) - store_bytes)
 
 
 def drop_before(timeline: Timeline, index: int) -> None:

@@ -34,7 +34,10 @@ IDENTITY: Final = ".kvstore-destination-"  # how the name of the file that ident
 KIND: Final = "log"
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
-_UNREADABLE: Final = -1  # as the time of a Heartbeat
+# In place of the time of a Heartbeat. Earlier releases write no heartbeats.
+NO_HEARTBEAT: Final = 0
+UNREADABLE_HEARTBEAT: Final = -1
+
 _START_TIME_FORMAT: Final = "%Y-%m-%dT%H-%M-%S.%fZ"
 # The start time, the cluster id and a random suffix: "2025-03-01T12-00-00.000000Z-00c0ffee00c0ffee-9f3a".
 _TIMELINE: Final = re.compile(
@@ -93,7 +96,7 @@ class Heartbeat(NamedTuple):
     It tells an idle cluster from one that has ended, or whose log is no longer shipped.
     """
 
-    time: int = 0  # 0 if there is no heartbeat, as with earlier releases, and _UNREADABLE if it cannot be read
+    time: int = NO_HEARTBEAT
     entry: int = 0
 
 
@@ -234,7 +237,7 @@ class Timeline:
         except Missing:
             return Heartbeat()
         except (codec.BackupError, LookupError, TypeError, ValueError):
-            return Heartbeat(time=_UNREADABLE)
+            return Heartbeat(time=UNREADABLE_HEARTBEAT)
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
         self.bucket.put(ALIVE, b"".join(codec.encode(ALIVE, heartbeat._asdict(), pieces=[])))

@@ -4,8 +4,7 @@ A destination has standalone backup files and *timelines*. A timeline is the shi
 backups, log *parts* with the entries after them, and a heartbeat (`alive`) with the cluster's newest entry. The field
 `last` of a base or a part is the index of its last entry.
 
-A *mark* is a small file that tells the members that a file is corrupt. It is empty, unless a deep verification wrote
-it.
+A *mark* is a small file that tells the members that a file is corrupt.
 """
 
 import time
@@ -16,7 +15,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, TypeVar, final
 
-from kvstore.backup.complete.archive import Archive, Listed, OnProgress, job_files
+from kvstore.backup.complete.archive import Archive, Header, Listed, OnProgress, job_files
 from kvstore.backup.complete.bucket import DOWNLOADS, Bucket
 from kvstore.backup.complete.catalog import Catalog, Summary
 from kvstore.backup.complete.codec import BackupError, Corrupt, Decoder
@@ -27,6 +26,8 @@ from kvstore.common.times import shown_ns
 T = TypeVar("T")
 
 SHIPPING_SECONDS: Final = 10  # how long to wait for entries that a running cluster is about to ship
+_PLAIN_MARK: Final = b""
+_DEEP_MARK: Final = b"deep"  # only another verification that reads the rows may remove such a mark
 _BATCH: Final = 256  # log parts to read per batch; after an error or Ctrl-C, only the current batch finishes
 
 
@@ -47,15 +48,15 @@ class Verifier:
         self._keys = keys
         self._is_deep = is_deep
         self._on_progress = on_progress
-        self._corrupt: dict[str, str] = {}  # the problem of each corrupt file, by its path in the destination
+        self._problem_by_corrupt_path: dict[str, str] = {}
         self._corrupt_but_needed: set[str] = set()  # corrupt files that no later base backup or timeline has replaced
-        self._intact: set[str] = set()  # the files that were read without a problem
+        self._readable_paths: set[str] = set()  # the files that were read without a problem
         self._has_read_rows = is_deep  # false once a file could not be decoded for lack of a key
 
     def backup_file(self, bucket: Bucket, listed: Listed) -> None:
         """Verify a standalone backup file."""
 
-        def read() -> bool:
+        def read() -> Header:
             with bucket.open(listed.name) as file:
                 return self._read_archive(Archive(file, bucket.url(listed.name), self._keys))
 
@@ -68,9 +69,9 @@ class Verifier:
 
     def timeline(self, catalog: Catalog, summary: Summary, wait_seconds: int = SHIPPING_SECONDS) -> list[Span]:
         """Verify the files of a timeline, and return the periods that the intact files can restore."""
-        corrupt_before = set(self._corrupt)
-        bases = list(self._intact_bases(summary))
-        parts = list(self._intact_parts(summary))
+        corrupt_before = set(self._problem_by_corrupt_path)
+        bases = list(self._verify_bases(summary))
+        parts = list(self._verify_parts(summary))
         periods = spans(bases, parts)
         location = summary.timeline.bucket.location
         for before, after in pairwise(periods):
@@ -85,7 +86,7 @@ class Verifier:
             self._warn(problem)  # no member could repair it, and the newest state does not depend on it
         else:
             self.findings.problems.append(problem)
-            self._corrupt_but_needed |= self._corrupt.keys() - corrupt_before
+            self._corrupt_but_needed |= self._problem_by_corrupt_path.keys() - corrupt_before
         return periods
 
     def publish(self, catalog: Catalog, *, deletes: bool) -> None:
@@ -101,8 +102,8 @@ class Verifier:
         else:
             paths += [file.name for file in job_files(root)]
         for summary in timelines:
-            paths += [_path(summary, base) for base in summary.bases]
-            paths += [_path(summary, part) for part in summary.parts]
+            paths += [_path_in_destination(summary, base) for base in summary.bases]
+            paths += [_path_in_destination(summary, part) for part in summary.parts]
 
         if deletes:
             self._delete_corrupt(root, paths)
@@ -113,10 +114,10 @@ class Verifier:
     def _delete_corrupt(self, root: Bucket, paths: list[str]) -> None:
         """Delete the corrupt files among `paths` that are not needed, and remove them from that list."""
         deletable = set(paths) - self._corrupt_but_needed
-        for path in self._corrupt.keys() & deletable:
+        for path in self._problem_by_corrupt_path.keys() & deletable:
             root.delete(path)
             paths.remove(path)
-            problem = self._corrupt[path]
+            problem = self._problem_by_corrupt_path[path]
             self.findings.problems.remove(problem)
             cause, _, _ = problem.partition("; ")  # drops the advice that follows the cause
             self._warn(f"deleted, because {cause}")
@@ -127,29 +128,31 @@ class Verifier:
         prefix = corruption_mark(folder)
         mark_sizes = {name: size for name, size in root.list(FOLDER) if name.startswith(prefix)}
 
-        content = b"deep" if self._is_deep else b""
+        content = _DEEP_MARK if self._is_deep else _PLAIN_MARK
         for mark, path in path_by_mark.items():
-            if path in self._corrupt and mark not in mark_sizes:
+            if path in self._problem_by_corrupt_path and mark not in mark_sizes:
                 root.put(mark, content)
 
         for mark, size in mark_sizes.items():
             is_file_gone = mark not in path_by_mark
-            if is_file_gone or self._refutes_mark(path_by_mark[mark], is_deep_mark=size > 0):
+            if is_file_gone or self._refutes_mark(path_by_mark[mark], is_deep_mark=size > len(_PLAIN_MARK)):
                 root.delete(mark)
 
     def _refutes_mark(self, path: str, *, is_deep_mark: bool) -> bool:
         """Whether this verification has shown that a file which is marked as corrupt is intact."""
         if is_deep_mark and not self._has_read_rows:
             return False  # corrupt rows show only if the rows are read
-        return path in self._intact and path not in self._corrupt
+        return path in self._readable_paths and path not in self._problem_by_corrupt_path
 
-    def _intact_bases(self, summary: Summary) -> Iterator[Base]:
+    def _verify_bases(self, summary: Summary) -> Iterator[Base]:
+        """Read the base backups, and yield those that are intact."""
         for base in summary.bases:
             read = partial(self._read_base, summary, base)
-            if self._read_and_record(read, _path(summary, base), base.size):
+            header = self._read_and_record(read, _path_in_destination(summary, base), base.size)
+            if header is not None:
                 yield base
 
-    def _intact_parts(self, summary: Summary) -> Iterator[Part]:
+    def _verify_parts(self, summary: Summary) -> Iterator[Part]:
         """Read the parts in parallel, and yield those that are intact and continue the part before them.
 
         A part's header has fingerprints of its last entry and of the entry before its first. If two parts disagree
@@ -161,7 +164,7 @@ class Verifier:
                 batch = summary.parts[start : start + _BATCH]
                 reads = [pool.submit(self._read_part, summary, part) for part in batch]
                 for part, read in zip(batch, reads, strict=True):
-                    header = self._read_and_record(read.result, _path(summary, part), part.size)
+                    header = self._read_and_record(read.result, _path_in_destination(summary, part), part.size)
                     if header is None:
                         continue
 
@@ -173,10 +176,10 @@ class Verifier:
                     yield part
 
     def _report_divergence(self, summary: Summary, part: Part) -> None:
-        path = _path(summary, part)
+        path = _path_in_destination(summary, part)
         url = summary.timeline.bucket.url(part.name)
-        self._corrupt.setdefault(path, f"{url} does not continue the part before it")
-        self.findings.problems.append(self._corrupt[path])
+        self._problem_by_corrupt_path.setdefault(path, f"{url} does not continue the part before it")
+        self.findings.problems.append(self._problem_by_corrupt_path[path])
 
     def _read_and_record(self, read: Callable[[], T], path: str, size: int) -> T | None:
         """Read a file and record the outcome. Returns the result of `read`, or None if the file cannot be used."""
@@ -190,18 +193,18 @@ class Verifier:
                 raise
             self.findings.problems.append(str(error))
             if isinstance(error, Corrupt):
-                self._corrupt[path] = str(error)
+                self._problem_by_corrupt_path[path] = str(error)
             return None
         self.findings.files += 1
-        self._intact.add(path)
+        self._readable_paths.add(path)
         return result
 
-    def _read_base(self, summary: Summary, base: Base) -> bool:
+    def _read_base(self, summary: Summary, base: Base) -> Header:
         with summary.timeline.open_base(base, self._keys) as archive:
             return self._read_archive(archive)
 
-    def _read_archive(self, archive: Archive) -> bool:
-        """Verify a backup, or raise. The result is always True, to differ from the None of `_read_and_record`."""
+    def _read_archive(self, archive: Archive) -> Header:
+        """Verify a backup and return its header. Raises BackupError."""
         self._warn_if_plaintext(archive.decoder)
         if self._lacks_key(archive.decoder):
             self._verify_checksums_only(archive.decoder)
@@ -209,7 +212,7 @@ class Verifier:
             archive.verify_rows()
         else:
             archive.verify()
-        return True
+        return archive.header
 
     def _read_part(self, summary: Summary, part: Part) -> PartHeader:
         with summary.timeline.open_part(part, self._keys) as (header, decoder):
@@ -249,7 +252,7 @@ def _problem_at_end(summary: Summary, periods: list[Span], wait_seconds: int) ->
     end = periods[-1].end
     if end.last < summary.newest.last:
         return f"{location} cannot restore entry {end.last + 1}, nor the writes after {shown_ns(end.time)}"
-    if not _reaches_heartbeat(summary, wait_seconds):
+    if not _wait_for_heartbeat_entry(summary, wait_seconds):
         return (
             f"{location} ends at {shown_ns(end.time)}, and lacks at least "
             f"{summary.alive.entry - end.last} entries that the cluster had at {shown_ns(summary.alive.time)}"
@@ -257,7 +260,7 @@ def _problem_at_end(summary: Summary, periods: list[Span], wait_seconds: int) ->
     return ""
 
 
-def _reaches_heartbeat(summary: Summary, seconds: int) -> bool:
+def _wait_for_heartbeat_entry(summary: Summary, seconds: int) -> bool:
     """Whether the log has the entry that the heartbeat names, or gets it within `seconds`."""
     if summary.newest.last >= summary.alive.entry:
         return True
@@ -269,5 +272,5 @@ def _reaches_heartbeat(summary: Summary, seconds: int) -> bool:
     return False
 
 
-def _path(summary: Summary, file: Base | Part) -> str:
+def _path_in_destination(summary: Summary, file: Base | Part) -> str:
     return f"{FOLDER}/{summary.timeline.name}/{file.name}"

@@ -6,9 +6,9 @@ subscription has yet to process. etcd's bucket `key` must not hold them, so they
 If one change of a key is kept, all later changes are kept too. Keeping a put without its later deletion would bring the
 deleted key back.
 
-A key's *depth* is the number of revisions, counted back from the compact revision, whose changes are kept; 0 keeps
-none. Depths are held in a `Horizon`, which maps ranges of keys to numbers. `Horizon.raised` takes the larger number for
-each key, so merging two of them satisfies the needs of both.
+A key's *depth* is the number of compacted revisions whose changes are kept. For example, the compact revision is 100,
+and two subscriptions have yet to read "orders/" from the revisions 91 and 98 on. They need the depths 10 and 3, so
+these keys get the depth 10. Keys that nobody needs have the depth 0.
 """
 
 from collections import deque
@@ -35,7 +35,9 @@ from kvstore.state.topics.offsets import offset_of
 _CHUNK: Final = 256
 _QUEUES: Final = b"q"  # among the store's task rows, those with this prefix describe queues
 
-Needed = tuple[bytes, bytes | None, int]  # a key range [low, high), and the first revision needed in that range
+# Maps ranges of keys to numbers. `a.raised(b)` has the larger number for each key, and so satisfies both needs.
+DepthByKey = Horizon
+NeededRange = tuple[bytes, bytes | None, int]  # a key range [low, high), and the first revision needed in that range
 
 
 @final
@@ -45,8 +47,8 @@ class Messages:
     def __init__(self, view: ReadView, budget: Budget) -> None:
         self._view = view
         self._budget = budget
-        self._end_revision = view.compact_revision + 1
-        self._depths = Horizon()  # set by `find`
+        self._first_uncompacted = view.compact_revision + 1
+        self._depths = DepthByKey()  # set by `find`
         self._revisions = RevisionSet()
 
     async def find(self) -> None:
@@ -55,23 +57,21 @@ class Messages:
             return
         self._depths = await self._find_depths()
 
-        lows = self._depths.keys
-        highs = (*lows[1:], None)  # each range of keys ends where the next one begins
-        for low, high, depth in zip(lows, highs, self._depths.revisions, strict=True):
+        for low, high, depth in self._depths.ranges():
             if not depth:
                 continue
             async for row, _ in self._rows(*schema.version_rows(low, high)):
                 _, revision, _ = schema.split_version(row)
-                if self._end_revision - depth <= revision < self._end_revision:
+                if self._first_uncompacted - depth <= revision < self._first_uncompacted:
                     self._revisions.add(revision)
 
-    async def _find_depths(self) -> Horizon:
-        """Return for each key how many revisions before `_end_revision` a topic or a subscription needs."""
-        depths = deque([self._depth_of(TOPIC_KEYS, schema.after(TOPIC_KEYS), first_revision=0)])
+    async def _find_depths(self) -> DepthByKey:
+        """Return for each key how many revisions before `_first_uncompacted` a topic or a subscription needs."""
+        depths = deque([self._depths_to_keep(TOPIC_KEYS, schema.after(TOPIC_KEYS), first_revision=0)])
         for needs in (self._unread_ranges(), self._unfinished_messages()):
             async for low, high, first_revision in needs:
-                if first_revision < self._end_revision and not _is_in_topics(low, high):
-                    depths.append(self._depth_of(low, high, first_revision))
+                if first_revision < self._first_uncompacted and not _is_in_topics(low, high):
+                    depths.append(self._depths_to_keep(low, high, first_revision))
 
         while len(depths) > 1:  # merge in pairs, because merging one by one into the result takes quadratic time
             depths.append(depths.popleft().raised(depths.popleft()))
@@ -83,28 +83,30 @@ class Messages:
         # `find` scans the key index. If an earlier release deleted old index rows, the scan was incomplete, so return
         # the whole range of revisions.
         is_indexed = self._view.indexed_revision <= self._view.first_revision
-        return self._revisions.intervals() if is_indexed else [(0, self._end_revision)]
+        return self._revisions.intervals() if is_indexed else [(0, self._first_uncompacted)]
 
     def holds(self, key: bytes, revision: int) -> bool:
         """Whether the change of `key` at `revision` is kept as a message."""
-        return revision >= max(self._end_revision - self._depths.at(key), self._view.pruned.at(key))
+        first_needed = self._first_uncompacted - self._depths.at(key)
+        first_retained = self._view.pruned.at(key)
+        return revision >= first_needed and revision >= first_retained
 
-    def _depth_of(self, low: bytes, high: bytes | None, first_revision: int) -> Horizon:
+    def _depths_to_keep(self, low: bytes, high: bytes | None, first_revision: int) -> DepthByKey:
         """Return the depths that keep the changes of the keys [low, high) from `first_revision` on, and no others."""
-        depth = self._end_revision - first_revision
+        depth = self._first_uncompacted - first_revision
         if high is None:
-            return Horizon.of([(low, depth)])
+            return DepthByKey.of([(low, depth)])
         if high <= low:
-            return Horizon()
-        return Horizon.of([(low, depth), (high, 0)])
+            return DepthByKey()
+        return DepthByKey.of([(low, depth), (high, 0)])
 
-    async def _unread_ranges(self) -> AsyncGenerator[Needed, None]:
+    async def _unread_ranges(self) -> AsyncGenerator[NeededRange, None]:
         """Yield what each subscription has yet to read."""
-        names_with_range = set()
+        subscriptions_with_range = set()
         async for _, value in self._task_rows(_QUEUES):
             queue = LedgerQueue.FromString(value)
             if queue.HasField("source"):  # the queue belongs to a subscription
-                names_with_range.add(queue.source.name.encode())
+                subscriptions_with_range.add(queue.source.name.encode())
                 low, high = range_bounds(queue.source.key, queue.source.range_end)
                 yield low, high, self._first_unread(queue.source)
 
@@ -115,11 +117,11 @@ class Messages:
             kv = KeyValue.FromString(value)
             name = kv.key.removeprefix(SUBSCRIPTION_KEYS)
             offset = decode_offset(kv.value)
-            if offset and name not in names_with_range:
+            if offset and name not in subscriptions_with_range:
                 revision, _ = offset
                 yield b"", None, revision
 
-    async def _unfinished_messages(self) -> AsyncGenerator[Needed, None]:
+    async def _unfinished_messages(self) -> AsyncGenerator[NeededRange, None]:
         """Yield the waiting and dead-lettered messages, which their subscription's offset has already passed."""
         for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
@@ -127,7 +129,7 @@ class Messages:
                 if not offset:  # an ordinary task, and not a message
                     continue
                 revision, sub = offset
-                if revision >= self._end_revision:
+                if revision >= self._first_uncompacted:
                     continue
 
                 event = self._view.get(schema.event_row(revision, sub))
@@ -135,11 +137,11 @@ class Messages:
                     key = event_key(event)
                     yield key, key + b"\0", revision
 
-    def _first_unread(self, source: Subscription) -> int:
+    def _first_unread(self, subscription: Subscription) -> int:
         """Return the oldest revision that the subscription has not read completely."""
-        offsets = [offset_of(self._view, source)]
+        offsets = [offset_of(self._view, subscription)]
         # Messages that were put off lie before the subscription's offset.
-        offsets += [key.place for key in source.deferred]
+        offsets += [deferred_key.place for deferred_key in subscription.deferred]
         revisions = []
         for offset in offsets:
             is_complete = offset.sub == END_OF_REVISION

@@ -4,6 +4,8 @@ An erasure names a range of keys and a revision R. It covers every value of thes
 at or before R, so it never changes a live key. The event that put such a value stays, with an empty value and the flag
 `erased`. So no revision is missing, and watches, subscriptions and `history verify` need not know about erasures.
 
+For example, a key was put at the revisions 3, 5 and 9. An erasure with R = 7 removes only the value of revision 3.
+
 Applying an erasure only records it. Each member then rewrites the events by itself, in time slices. The progress is
 stored in the same batch as the events, so the work resumes after a crash, or on a member that receives a snapshot.
 
@@ -51,23 +53,23 @@ async def erase_rows(store: MvccStore) -> None:
     """Finish the oldest erasure that is not done, if there is one."""
     budget = store.background_budget()
     number = store.erased + 1
-    while _is_next(store, number):
+    while _is_oldest_unfinished(store, number):
         await store.engine.settle(budget)  # waits until RocksDB will not delay a write
         await fail_async("eraseBeforeBatch")
-        if store.versions_missing_until:  # wait for pruning.py to finish rebuilding the rows of `versions`
+        if store.versions_missing_until:  # wait for reindexing.py to finish rebuilding the rows of `versions`
             await asyncio.sleep(_POLL_SECONDS)
-        elif _is_next(store, number):  # a snapshot may have replaced the state meanwhile
-            is_finished = _erase_some(store, budget)
+        elif _is_oldest_unfinished(store, number):  # a snapshot may have replaced the state meanwhile
+            is_finished = _erase_next_batch(store, budget)
             if not is_finished:
                 await budget.pause_if_spent()
 
 
-def _is_next(store: MvccStore, number: int) -> bool:
+def _is_oldest_unfinished(store: MvccStore, number: int) -> bool:
     """Whether the erasure with this number exists, and is the oldest one that is not finished."""
     return number <= store.erasures and number == store.erased + 1
 
 
-def _erase_some(store: MvccStore, budget: Budget) -> bool:
+def _erase_next_batch(store: MvccStore, budget: Budget) -> bool:
     """Rewrite the next events, and return whether the erasure is finished.
 
     There is no pause between reading and writing, so a pruned event is never written again, and a snapshot may replace

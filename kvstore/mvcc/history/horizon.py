@@ -72,9 +72,14 @@ class Horizon:
         """Return the revision of the step that contains `key`."""
         return self.revisions[bisect_right(self.keys, key) - 1]
 
+    def ranges(self) -> Iterable[tuple[bytes, bytes | None, int]]:
+        """Return each step as (low key, high key, revision). The last step has no upper bound."""
+        highs: list[bytes | None] = [*self.keys[1:], None]
+        return zip(self.keys, highs, self.revisions, strict=True)
+
     def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
         """Return the highest revision among the keys of [low, high). By default, the range covers all keys."""
-        highest = max([self.revisions[step] for step in self._steps(low, high)])
+        highest = max([self.revisions[step] for step in self._overlapping_steps(low, high)])
         if not self.topics or high is None:
             return highest
 
@@ -83,7 +88,7 @@ class Horizon:
             return max(highest, self.topics.get(topic, 0))
         return highest
 
-    def _steps(self, low: bytes, high: bytes | None) -> range:
+    def _overlapping_steps(self, low: bytes, high: bytes | None) -> range:
         """Return the positions of the steps that overlap [low, high). There is always at least one."""
         first = bisect_right(self.keys, low) - 1
         if high is None:
@@ -91,17 +96,18 @@ class Horizon:
         end = bisect_left(self.keys, high)
         return range(first, max(end, first + 1))
 
-    def beside(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
+    def zip_steps(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
         """Return the steps of both horizons as (first key, this horizon's revision, the other's revision)."""
         return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
 
     def raised(self, other: "Horizon") -> "Horizon":
         """Return a horizon in which each key has the later of its two revisions."""
-        steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
-        # A topic needs an entry only if it starts later than its step. If it is in both horizons, sorting puts the
-        # later start last, so that the dict keeps that one.
-        starts = sorted([*self.topics.items(), *other.topics.items()])
-        topics = {topic: start for topic, start in starts if start > steps.at(topic)}
+        steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.zip_steps(other))
+        topics = {}
+        for topic in sorted({*self.topics, *other.topics}):
+            start = max(self.topics.get(topic, 0), other.topics.get(topic, 0))
+            if start > steps.at(topic):  # otherwise the topic needs no start of its own
+                topics[topic] = start
         return Horizon(steps.keys, steps.revisions, topics)
 
     def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
@@ -111,7 +117,7 @@ class Horizon:
         """
         revisions = list(self.revisions)
         for revision, low, high in holds:
-            for step in self._steps(low, high):
+            for step in self._overlapping_steps(low, high):
                 revisions[step] = min(revisions[step], revision)
         return Horizon.of(zip(self.keys, revisions, strict=True))
 

@@ -13,7 +13,7 @@ from kvstore.common.reserved import is_internal
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.retention import due_revision, first_with, written_at
+from kvstore.mvcc.history.retention import NOTHING_DUE, bytes_written_by, due_revision, first_revision_reaching
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
@@ -40,11 +40,11 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
     if len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
     prune_before = due_revision(store, HistoryBudget(bytes=limit), now=0)  # a limit in bytes needs no time
-    if not prune_before:  # the history fits
+    if prune_before == NOTHING_DUE:
         return Horizon()
 
     # Start sampling MARK_BYTES of writes earlier, because a small limit leaves too few revisions after `prune_before`.
-    first_sampled = first_with(store, written_at(store, prune_before) - MARK_BYTES, prune_before)
+    first_sampled = first_revision_reaching(store, bytes_written_by(store, prune_before) - MARK_BYTES, prune_before)
     samples = _sample_keys(store, first_sampled)
     are_mostly_counters = samples[_NO_COUNTER] < samples.total() / 2
     if not are_mostly_counters:

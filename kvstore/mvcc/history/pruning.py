@@ -1,6 +1,6 @@
 """Deletes pruned history in the background. This is the store's physical compaction.
 
-A client's Compact and the retention policy only decide where the history begins. This module then deletes the rows.
+The retention policy decides where the history begins, at most at the compact revision. This module deletes the rows.
 Pruning a key to revision F keeps all that a query at or after F needs: every change since F, and the put that holds the
 key's value at F. The history consists of three kinds of rows:
 
@@ -12,7 +12,7 @@ Prefixes may have their own maximum ages, so F differs by key. A `Horizon` maps 
 work to do while two horizons differ: `store.pruned` says how far rows may be deleted, and `Compactor._deleted` says how
 far they have been.
 
-The work runs in time slices (`Budget`). Its progress is stored in the same batch as the deletions, so a crash loses at
+The work runs in time slices. Its progress is stored in the same batch as the deletions, so a crash loses at
 most one slice, or the reads of one sweep. Nothing that clients or other members can see depends on the progress. If a
 snapshot replaces the store's engine, the run restarts from the progress that is stored in the snapshot.
 """
@@ -20,6 +20,7 @@ snapshot replaces the store's engine, the run restarts from the progress that is
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, final
 
@@ -31,10 +32,12 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.job import Job, StateReplaced
+from kvstore.mvcc.history.reindexing import rebuild_versions
 from kvstore.mvcc.history.size import retained
-from kvstore.mvcc.live import MARK_BYTES, delete_marks, put_mark
+from kvstore.mvcc.history.version_pruner import VersionPruner
+from kvstore.mvcc.live import delete_marks
 from kvstore.mvcc.scans import Scan
-from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import EntryRecord, HistoryHorizon
 from kvstore.pb.kv_pb2 import KeyValue
@@ -47,15 +50,21 @@ _HANDLED_MAX: Final = 50_000  # maximum number of keys remembered as already pru
 # Otherwise, it finds the keys from the events.
 _SWEPT_ROWS_MAX: Final = 32
 _NOT_SELECTED: Final = 0  # as a key's revision in a horizon, it prunes nothing
-_REBUILD_FINISHED: Final = 0  # the value of the row META_COMPACTED once `versions` is complete
-
-# The parts of a row of `versions`.
-_KEY: Final = slice(None, -schema.POSITION_BYTES)
-_INVERTED_REVISION: Final = slice(-schema.POSITION_BYTES, -schema.SUB_BYTES)
 
 
-class _Swapped(Exception):
-    """A snapshot has replaced the state, so the run is deleting rows from a database that is no longer in use."""
+@dataclass(frozen=True, slots=True)
+class _Pass:
+    """The work for all keys whose rows are deleted up to the revision `start`, and must be deleted up to `target`."""
+
+    start: int
+    target: int
+    selection: Horizon  # maps these keys to `target`, and all other keys to _NOT_SELECTED
+
+    def includes(self, key: bytes) -> bool:
+        return self.selection.at(key) != _NOT_SELECTED
+
+    def key_ranges(self) -> list[tuple[bytes, bytes | None]]:
+        return [(low, high) for low, high, revision in self.selection.ranges() if revision != _NOT_SELECTED]
 
 
 @final
@@ -103,250 +112,177 @@ class Compactor:
         self.running = True
         try:
             while self._has_work:
-                with suppress(_Swapped):
+                with suppress(StateReplaced):
                     if self._store.versions_missing_until:
-                        await self._rebuild_versions()
+                        await rebuild_versions(self._store, events_per_batch=_EVENTS)
                     else:
-                        await self._advance()
+                        await self._run_passes()
         finally:
             self.running = False
 
-    async def _rebuild_versions(self) -> None:
-        """Rebuild the rows of `versions` that an earlier release has deleted, from the events, newest first.
-
-        Those releases kept all events, but deleted the versions up to the revision in the row META_COMPACTED. The
-        rebuild lowers that revision as it goes. So if such a release opens the store in between, it deletes the rebuilt
-        rows again.
-
-        The size marks are rebuilt too. There is one for every MARK_BYTES, and it records how many bytes had been
-        written by its revision.
-        """
-        store = self._store
-        engine = store.engine
-        budget = store.background_budget()
-        end_row = schema.event_from(store.versions_missing_until + 1)
-        written_bytes = store.live.base_written
-
-        while rows := store.scan_back(schema.event_from(0), end_row).rows(_EVENTS):
-            batch = engine.batch()
-            for row, event in rows:
-                revision, sub = schema.split_event(row)
-                version_row = schema.version_key(event_key(event), revision, sub)
-                batch.put(version_row, schema.TOMBSTONE if is_delete(event) else schema.PUT)
-                written_with_change = written_bytes
-                written_bytes -= len(row) + len(event) + len(version_row)
-                if written_with_change // MARK_BYTES != written_bytes // MARK_BYTES:
-                    put_mark(batch, revision - 1, keys=0, written=written_bytes)
-            end_row, _ = rows[-1]
-            revision, _ = schema.split_event(end_row)
-            await self._write(engine, batch, schema.META_COMPACTED, revision, budget)
-
-        batch = engine.batch()
-        put_mark(batch, revision=0, keys=0, written=written_bytes)
-        await self._write(engine, batch, schema.META_COMPACTED, _REBUILD_FINISHED, budget)
-        store.load_history()
-
-    async def _advance(self) -> None:
+    async def _run_passes(self) -> None:
         """Delete what is pruned now, beginning with the keys that are furthest behind."""
         store = self._store
-        engine = store.engine
-        budget = store.background_budget()
+        job = Job(store)
 
         # A record belongs to all keys, so the passes need not examine the same revisions' records again.
         records_examined_until = store.first_revision
-        for start, target, selection in _plan_passes(self._deleted, store.pruned):
+        for work in _plan_passes(self._deleted, store.pruned):
             if store.feature_level >= schema.LEVEL_TRANSACTIONS:
-                await self._remove_records(engine, max(start, records_examined_until), target, budget)
-                records_examined_until = max(records_examined_until, target)
-            await self._prune_to(engine, selection, start, target, budget)
+                await self._delete_unneeded_records(job, max(work.start, records_examined_until), work.target)
+                records_examined_until = max(records_examined_until, work.target)
 
-    async def _prune_to(self, engine: Engine, selection: Horizon, start: int, target: int, budget: Budget) -> None:
-        """Run one pass (see `_plan_passes`), and then delete the records and size marks that no key needs any more.
+            if _is_sweep_cheaper(job.engine, work):
+                await self._sweep_all_keys(job, work)
+            else:
+                await self._prune_changed_keys(job, work)
+            await self._finish_pass(job, work)
 
-        Only keys that changed between `start` and `target` have rows to delete, and the events name these keys. But if
-        there are many changes, a sweep of `versions` is cheaper: it needs no seek for each key, and reads no values.
-        """
-        # For topics, scan `versions` and not the events. Each topic is pruned over its own interval of revisions, so
-        # the same events would be read again for each topic.
-        only_topics = all(topic_prefix(key) for key in selection.keys if selection.at(key) != _NOT_SELECTED)
-        has_many_changes = engine.estimated_rows() < (target - start) * _SWEPT_ROWS_MAX
-        if only_topics or has_many_changes:
-            await self._sweep(engine, selection, target, budget)
-        else:
-            await self._follow_events(engine, selection, start, target, budget)
-
+    async def _finish_pass(self, job: Job, work: _Pass) -> None:
+        """Store that the pass is done, and delete the records and size marks that precede every key's history."""
         await fail_async("compactBeforeFinish")
-        batch = engine.batch()
-        deleted = self._deleted.raised(selection)  # each key gets the later of its two revisions
+        batch = job.engine.batch()
+        deleted = self._deleted.raised(work.selection)  # each key gets the later of its two revisions
         oldest_retained = min(deleted.revisions)
-        if oldest_retained > start:
+        if oldest_retained > work.start:
             batch.delete_range(schema.record_row(0), schema.record_row(oldest_retained))
-            delete_marks(batch, engine, oldest_retained)
-        await self._save_progress(engine, batch, deleted, budget)
+            delete_marks(batch, job.engine, oldest_retained)
+        await self._write_with_progress(job, batch, deleted)
 
-    async def _remove_records(self, engine: Engine, first: int, end: int, budget: Budget) -> None:
-        """Delete the records (author and time) of the entries in [first, end) whose changes are all pruned.
+    async def _delete_unneeded_records(self, job: Job, first_revision: int, end_revision: int) -> None:
+        """Delete the records (author and time) of the log entries in these revisions whose changes are all pruned.
 
         Without this, a busy prefix with a short retention would leave its records behind.
         """
-        store = self._store
-        horizon = store.pruned
-        next_revision = first
-        while next_revision < end:
-            rows = engine.scan(schema.record_row(next_revision), schema.record_row(end)).rows(_EVENTS)
+        horizon = self._store.pruned
+        next_revision = first_revision
+        while next_revision < end_revision:
+            rows = job.engine.scan(schema.record_row(next_revision), schema.record_row(end_revision)).rows(_EVENTS)
             if not rows:
                 return
+            needed_positions = await self._find_needed_records(job, horizon, rows)
 
-            # These records cover the revisions [chunk_start, chunk_end).
-            last_revisions = [schema.unpack_u64(row.removeprefix(schema.RECORD)) for row, _ in rows]
-            _, first_record = rows[0]
-            origins = EntryRecord.FromString(first_record).origins
-            chunk_start = origins[0].revision if origins else last_revisions[0]
-            chunk_end = last_revisions[-1] + 1
-
-            # A record is needed if it holds the time at which a key range's history begins, or has a retained change.
-            position_of_record = partial(bisect_left, last_revisions)
-            history_starts = [revision for revision in horizon.revisions if revision >= chunk_start]
-            needed_positions = {position_of_record(revision) for revision in history_starts}
-            async for revision, _ in retained(store, horizon, chunk_start, chunk_end, budget):
-                needed_positions.add(position_of_record(revision))
-
-            batch = engine.batch()
+            batch = job.engine.batch()
             for position, (row, record) in enumerate(rows):
-                # A record without origins marks a restore from a snapshot file, and is kept.
-                if position not in needed_positions and EntryRecord.FromString(record).origins:
+                if position not in needed_positions and not _marks_snapshot_restore(record):
                     batch.delete(row)
-            await self._save_progress(engine, batch, self._deleted, budget)
-            next_revision = chunk_end
+            await self._write_with_progress(job, batch, self._deleted)
 
-    async def _sweep(self, engine: Engine, selection: Horizon, target: int, budget: Budget) -> None:
-        """Prune the keys of `selection` by scanning all their rows of `versions`."""
-        batch = engine.batch()
-        highs = [*selection.keys[1:], None]  # each range of keys ends where the next one begins
-        for low, high, revision in zip(selection.keys, highs, selection.revisions, strict=True):
-            if revision != _NOT_SELECTED:
-                versions = engine.scan(*schema.version_rows(low, high))
-                batch = await self._remove_versions(engine, versions, target, batch, budget)
-        await self._save_progress(engine, batch, self._deleted, budget)
+            last_row, _ = rows[-1]
+            next_revision = _last_revision_of(last_row) + 1
 
-    async def _follow_events(self, engine: Engine, selection: Horizon, start: int, target: int, budget: Budget) -> None:
-        """Prune those keys of `selection` that the events from revision `start` to `target` name."""
+    async def _find_needed_records(self, job: Job, horizon: Horizon, rows: list[tuple[bytes, bytes]]) -> set[int]:
+        """Return the positions in `rows` of the records that must stay.
+
+        A record stays if it covers a retained change. It also stays if it covers the revision at which some keys'
+        history begins, since it holds the time of that beginning.
+        """
+        last_revisions = [_last_revision_of(row) for row, _ in rows]
+        _, first_record = rows[0]
+        origins = EntryRecord.FromString(first_record).origins
+        first_revision = origins[0].revision if origins else last_revisions[0]
+        end_revision = last_revisions[-1] + 1
+
+        # If records end at the revisions 5 and 9, then revision 7 is covered by the record at position 1.
+        position_of_record = partial(bisect_left, last_revisions)
+        history_starts = [revision for revision in horizon.revisions if revision >= first_revision]
+        positions = {position_of_record(revision) for revision in history_starts}
+        async for revision, _ in retained(self._store, horizon, first_revision, end_revision, job.budget):
+            positions.add(position_of_record(revision))
+        return positions
+
+    async def _sweep_all_keys(self, job: Job, work: _Pass) -> None:
+        """Prune the keys of a pass by scanning all their rows of `versions`."""
+        batch = job.engine.batch()
+        for low, high in work.key_ranges():
+            versions = job.engine.scan(*schema.version_rows(low, high))
+            batch = await self._prune_versions(job, versions, work.target, batch)
+        await self._write_with_progress(job, batch, self._deleted)
+
+    async def _prune_changed_keys(self, job: Job, work: _Pass) -> None:
+        """Prune only those keys of a pass that the events from its start to its target name."""
         store = self._store
-        pruned_keys: set[bytes] = set()  # keys already pruned, whose later events can be skipped
-        scan = store.scan(schema.event_from(start), schema.event_from(target + 1))
+        finished_keys: set[bytes] = set()  # their later events can be skipped
+        scan = store.scan(schema.event_from(work.start), schema.event_from(work.target + 1))
         while rows := scan.rows(_EVENTS):
-            batch = engine.batch()
-            if len(pruned_keys) > _HANDLED_MAX:
-                pruned_keys.clear()
+            batch = job.engine.batch()
+            if len(finished_keys) > _HANDLED_MAX:
+                finished_keys.clear()
             for _, event in rows:
                 key = event_key(event)
-                if key in pruned_keys or selection.at(key) == _NOT_SELECTED or _creates_key(event):
+                if key in finished_keys or not work.includes(key) or _creates_key(event):
                     continue
                 # Bound the scan to this key's versions, or RocksDB might step over many deleted rows after them.
-                versions = store.scan(schema.version_from(key, target), schema.version_end(schema.version_prefix(key)))
-                batch = await self._remove_versions(engine, versions, target, batch, budget)
-                pruned_keys.add(key)
+                end_row = schema.version_end(schema.version_prefix(key))
+                versions = store.scan(schema.version_from(key, work.target), end_row)
+                batch = await self._prune_versions(job, versions, work.target, batch)
+                finished_keys.add(key)
 
             # The last revision may have more events, so it does not count as done yet.
             last_row, _ = rows[-1]
             last_revision, _ = schema.split_event(last_row)
-            deleted = selection.capped(last_revision - 1)
-            await self._save_progress(engine, batch, self._deleted.raised(deleted), budget)
+            deleted = work.selection.capped(last_revision - 1)
+            await self._write_with_progress(job, batch, self._deleted.raised(deleted))
 
-    async def _remove_versions(
-        self, engine: Engine, versions: Scan, target: int, batch: WriteBatch, budget: Budget
-    ) -> WriteBatch:
-        """Prune the keys in a scan of `versions`. Writes `batch` whenever it is full, and returns the unwritten batch.
-
-        A key's newest deletion is removed after its other changes. Otherwise, a crash could leave an older put as the
-        key's newest change, and no remaining event would make `_follow_events` visit that key again.
-        """
-        inverted_target = schema.pack_u64(schema.REVISION_MAX - target)  # so that rows are compared without decoding
-        current_key: bytes | None = None
-        newest_deletion: bytes | None = None  # the current key's row that is removed last
-        kept_put: bytes | None = None  # the row of the put that holds the current key's value at `target`
-
+    async def _prune_versions(self, job: Job, versions: Scan, target: int, batch: WriteBatch) -> WriteBatch:
+        """Prune the keys in a scan of `versions`. Writes `batch` when it is full, and returns the unwritten batch."""
+        pruner = VersionPruner(self._store, target)
         while rows := versions.rows(_VERSIONS):
-            for row, change_kind in rows:
-                is_newer_than_target = row[_INVERTED_REVISION] < inverted_target
-                if is_newer_than_target:
-                    continue
-
-                is_deletion = change_kind == schema.TOMBSTONE
-                if row[_KEY] != current_key:  # another key begins, with its newest change up to `target`
-                    if newest_deletion is not None:
-                        self._delete_change(batch, newest_deletion, target, kept_put)
-                    current_key = row[_KEY]
-                    newest_deletion = row if is_deletion else None
-                    kept_put = None if is_deletion else row
-                elif is_deletion and newest_deletion is None:
-                    newest_deletion = row
-                else:
-                    self._delete_change(batch, row, target, kept_put)
-
+            self.removed += pruner.prune(batch, rows)
             if batch.size_in_bytes() >= _BATCH_BYTES:
-                await self._save_progress(engine, batch, self._deleted, budget)
-                batch = engine.batch()
-            await budget.pause_if_spent()
-
-        if newest_deletion is not None:
-            self._delete_change(batch, newest_deletion, target, kept_put)
+                await self._write_with_progress(job, batch, self._deleted)
+                batch = job.engine.batch()
+            await job.budget.pause_if_spent()
+        self.removed += pruner.finish_key(batch)
         return batch
 
-    def _delete_change(self, batch: WriteBatch, version_row: bytes, target: int, kept_put: bytes | None) -> None:
-        """Delete the version, the event and the TTL record of one change, unless it happened at revision `target`."""
-        prefix, revision, sub = schema.split_version(version_row)
-        if revision >= target:
-            return
-        batch.delete(version_row)
-        batch.delete(schema.event_row(revision, sub))
-        self.removed += 1
-
-        if self._store.has_ttl_records():
-            # A txn may delete and put the same key, and both changes then share one TTL record.
-            is_shared = kept_put is not None and kept_put[_INVERTED_REVISION] == version_row[_INVERTED_REVISION]
-            if not is_shared:
-                batch.delete(schema.ttl_record_row(revision, schema.version_user_key(prefix)))
-
-    async def _save_progress(self, engine: Engine, batch: WriteBatch, deleted: Horizon, budget: Budget) -> None:
-        """Write the batch, together with how far rows are deleted once it is written. Raises _Swapped."""
+    async def _write_with_progress(self, job: Job, batch: WriteBatch, deleted: Horizon) -> None:
+        """Write the batch, together with how far rows are deleted once it is written. Raises StateReplaced."""
         await fail_async("compactBeforeBatch")
         differs_by_key = len(deleted.keys) > 1
         if differs_by_key:
             batch.put(schema.META_HORIZON, deleted.encode().SerializeToString())
-        await self._write(engine, batch, schema.META_PRUNED, min(deleted.revisions), budget)
-        if engine is not self._store.engine:
-            raise _Swapped  # a snapshot replaced the state during the pause after the write
+        await job.write(batch, schema.META_PRUNED, min(deleted.revisions))
+        job.raise_if_replaced()  # the job may have paused after the write
         self._deleted = deleted
         await fail_async("compactAfterBatch")
-        await budget.pause_if_spent()
-
-    async def _write(
-        self, engine: Engine, batch: WriteBatch, progress_row: bytes, revision: int, budget: Budget
-    ) -> None:
-        """Store `revision` in `progress_row`, and write the batch once RocksDB will not delay it. Raises _Swapped."""
-        await engine.settle(budget)
-        if engine is not self._store.engine:
-            raise _Swapped
-        batch.put(progress_row, schema.pack_u64(revision))
-        self._store.write(batch)
-        await budget.pause_if_spent()
+        await job.budget.pause_if_spent()
 
 
-def _plan_passes(deleted: Horizon, pruned: Horizon) -> Iterator[tuple[int, int, Horizon]]:
-    """Split the work into passes, and yield each as (start, target, selection), the lowest start first.
+def _is_sweep_cheaper(engine: Engine, work: _Pass) -> bool:
+    """Whether to scan the versions of all keys, instead of visiting the keys that the events name.
 
-    A pass handles all keys whose rows are deleted up to the revision `start` and must be deleted up to the revision
-    `target`. Its `selection` maps these keys to `target`, and all other keys to _NOT_SELECTED.
+    Only changed keys have rows to delete. But a sweep needs no seek for each key and reads no values, so it wins if
+    there are many changes. It also wins for topics: each has a pass of its own, which would read the same events again.
     """
-    key_ranges = deleted.beside(pruned)
+    has_only_topics = all(topic_prefix(low) for low, _ in work.key_ranges())
+    has_many_changes = engine.estimated_rows() < (work.target - work.start) * _SWEPT_ROWS_MAX
+    return has_only_topics or has_many_changes
+
+
+def _last_revision_of(record_row: bytes) -> int:
+    return schema.unpack_u64(record_row.removeprefix(schema.RECORD))
+
+
+def _marks_snapshot_restore(record: bytes) -> bool:
+    """Whether the record stands for the changes of a snapshot file, whose authors are unknown."""
+    return not EntryRecord.FromString(record).origins
+
+
+def _plan_passes(deleted: Horizon, pruned: Horizon) -> Iterator[_Pass]:
+    """Split the work into passes, the lowest start first.
+
+    For example, all rows are deleted up to revision 10. Now "logs/" is pruned to revision 40, and all other keys to
+    revision 20. That gives one pass from 10 to 20 for the other keys, and one from 10 to 40 for "logs/".
+    """
+    key_ranges = deleted.zip_steps(pruned)
     intervals = {(start, target) for _, start, target in key_ranges if start < target}
     for start, target in sorted(intervals):
         selection = []
         for first_key, deleted_until, pruned_until in key_ranges:
             is_selected = deleted_until == start and pruned_until == target
             selection.append((first_key, target if is_selected else _NOT_SELECTED))
-        yield start, target, Horizon.of(selection)
+        yield _Pass(start, target, Horizon.of(selection))
 
 
 def _creates_key(event: bytes) -> bool:

@@ -9,6 +9,12 @@ and times of these revisions are unknown, and only the changes that the file had
 
 All times here are *cluster times* in nanoseconds: the times of log entries, less any corrections of a clock that ran
 ahead. A time of 0 means that it is unknown. A query about pruned history is refused.
+
+Three revisions are easily confused:
+
+    compact_revision   the oldest revision that etcd's API may read; the history usually goes back further
+    first_revision     the oldest revision that the retention policy has not pruned, or 0 if nothing is pruned
+    first_known()      the same but at least 1; or, if the history begins with a snapshot file, its last revision
 """
 
 from bisect import bisect_right
@@ -23,6 +29,7 @@ from kvstore.mvcc.store import REVISION_EMPTY, REVISION_FIRST_CHANGE, EngineRead
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 
 _NO_ORIGIN: Final = Origin()
+_UNKNOWN_TIME: Final = 0
 _RECORDS_END: Final = schema.after(schema.RECORD)
 _PRUNED_REASON: Final = "the limit of a topic or the retention policy has pruned the history of some of these keys"
 
@@ -85,7 +92,7 @@ def _is_from_restore(record: EntryRecord) -> bool:
 def time_of(reader: EngineReader, revision: int) -> int:
     """Return when a revision was made, or 0 if that is unknown or the revision does not exist yet."""
     if not REVISION_EMPTY < revision <= reader.current_revision:
-        return 0
+        return _UNKNOWN_TIME
     record, _ = Records(reader).of(revision)
     return record.time
 
@@ -93,6 +100,12 @@ def time_of(reader: EngineReader, revision: int) -> int:
 def last_time(store: MvccStore) -> int:
     """Return the cluster time of the last entry."""
     return store.last_entry_time - read_offset(store)
+
+
+def _time_or_last_time(store: MvccStore, revision: int) -> int:
+    """Return a revision's time. If it is from a snapshot file or does not exist yet, return the last entry's time."""
+    time = time_of(store, revision)
+    return last_time(store) if time == _UNKNOWN_TIME else time
 
 
 def first_known(reader: EngineReader) -> int:
@@ -125,9 +138,8 @@ def revision_at(store: MvccStore, time: int) -> int:
     if revision <= REVISION_EMPTY or revision != first_known(store):
         return revision
 
-    # `newest_at` also returns the first known revision if `time` is before the history, so check for that. A revision
-    # from a snapshot file has no time, and the time of the last entry stands in for it.
-    history_began = time_of(store, revision) or last_time(store)
+    # `newest_at` also returns the first known revision if `time` is before the history, so check for that.
+    history_began = _time_or_last_time(store, revision)
     if time >= history_began:
         return revision
     if revision == store.first_revision:
@@ -187,10 +199,13 @@ def pruned_warning(reader: EngineReader, revision: int, parts: Sequence[tuple[by
 def skipped_warning(reader: EngineReader, seen: int) -> str:
     """Return a warning if a client resumes after the revision `seen`, which a restore has skipped, or "".
 
-    A restore may raise the revision. The revisions that it skips are covered by its record, but have no events.
+    For example, a backup ends at revision 100, and its restore raises the revision to 1100. The restore's record then
+    covers the revisions in between, which have no events. A client that has seen revision 120 saw it in the old
+    cluster, and the changes 101 to 120 are lost.
     """
-    # A restore compacts the revisions that it skips.
-    if not max(reader.first_revision, REVISION_FIRST_CHANGE) <= seen < reader.compact_revision:
+    is_in_history = seen >= max(reader.first_revision, REVISION_FIRST_CHANGE)
+    is_compacted = seen < reader.compact_revision  # a restore compacts the revisions that it skips
+    if not is_in_history or not is_compacted:
         return ""
     stored = _read_record(reader, seen)
     if stored is None:
@@ -213,18 +228,19 @@ def snapshot_warning(store: MvccStore, revision: int, time: int, user: str = "")
     if not time and not user:
         return ""
 
-    last = first_known(store)
-    reaches_snapshot_file = last >= max(revision, REVISION_FIRST_CHANGE) and not time_of(store, last)
-    if not reaches_snapshot_file:
+    snapshot_end = first_known(store)
+    if snapshot_end < max(revision, REVISION_FIRST_CHANGE):
+        return ""  # the read begins after any snapshot file
+    begins_with_snapshot_file = time_of(store, snapshot_end) == _UNKNOWN_TIME
+    if not begins_with_snapshot_file:
         return ""
 
-    # If nothing has changed since the restore, use the time of the last entry.
-    first_known_time = time_of(store, last + 1) or last_time(store)
-    if 0 < first_known_time < time:
+    first_time_after_file = _time_or_last_time(store, snapshot_end + 1)
+    if 0 < first_time_after_file < time:
         return ""  # the requested start is after the snapshot file
     return (
-        f"changes up to revision {last} are left out, because they come from a snapshot file, which has no times "
-        "or users; select them by revision alone"
+        f"changes up to revision {snapshot_end} are left out, because they come from a snapshot file, which has no "
+        "times or users; select them by revision alone"
     )
 
 
@@ -237,7 +253,7 @@ def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
 
 
 def _shown_time(time: int) -> str:
-    if not time:
+    if time == _UNKNOWN_TIME:
         return "at an unknown time"
     return f"{datetime.fromtimestamp(time // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC"
 

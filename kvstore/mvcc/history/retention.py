@@ -22,12 +22,13 @@ from kvstore.pb.history_pb2 import HistoryBudget
 
 # Pruning starts only when a limit is exceeded by the fraction 1/SLACK, so that it runs less often.
 SLACK: Final = 64
+NOTHING_DUE: Final = 0  # in place of a revision to prune to
 SECOND_NS: Final = 1_000_000_000
 _DAY_SECONDS: Final = 86_400
 _UNLIMITED_AGE_SECONDS: Final = 2**64
 
 
-def written_at(store: MvccStore, revision: int) -> int:
+def bytes_written_by(store: MvccStore, revision: int) -> int:
     """Return how many bytes had been written by the last size mark at or before `revision`."""
     mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
     if mark == NO_MARK:
@@ -39,21 +40,21 @@ def written_at(store: MvccStore, revision: int) -> int:
 def history_bytes(store: MvccStore) -> int:
     if store.first_revision == store.compact_revision:
         return 0
-    return max(store.live.base_written - written_at(store, store.first_revision), 0)
+    return max(store.live.base_written - bytes_written_by(store, store.first_revision), 0)
 
 
-def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
-    """Return the revision before which history must be pruned, or 0. `now` is in nanoseconds since 1970."""
+def due_revision(store: MvccStore, policy: HistoryBudget, now: int) -> int:
+    """Return the revision before which history must be pruned, or NOTHING_DUE. `now` is in ns since 1970."""
     history_start = store.first_revision
     due = history_start
-    if budget.HasField("bytes"):
-        due = _due_by_size(store, budget.bytes)
-    if budget.HasField("age_seconds"):
+    if policy.HasField("bytes"):
+        due = _due_by_size(store, policy.bytes)
+    if policy.HasField("age_seconds"):
         # The result applies to all keys, so only the longest age counts. `due_horizon` applies the shorter ones.
-        prefix_ages = [rule.age_seconds for rule in budget.prefixes]
-        longest_age = max([budget.age_seconds, *prefix_ages])
+        prefix_ages = [rule.age_seconds for rule in policy.prefixes]
+        longest_age = max([policy.age_seconds, *prefix_ages])
         due = max(due, _due_by_age(store, longest_age, history_start, now))
-    return due if due > max(history_start, REVISION_EMPTY) else 0
+    return due if due > max(history_start, REVISION_EMPTY) else NOTHING_DUE
 
 
 def _due_by_size(store: MvccStore, limit: int) -> int:
@@ -62,13 +63,13 @@ def _due_by_size(store: MvccStore, limit: int) -> int:
         return store.compact_revision
     if history_bytes(store) <= limit + limit // SLACK:
         return store.first_revision
-    return first_with(store, store.live.base_written - limit, store.compact_revision)
+    return first_revision_reaching(store, store.live.base_written - limit, store.compact_revision)
 
 
-def first_with(store: MvccStore, written: int, last: int) -> int:
+def first_revision_reaching(store: MvccStore, written: int, last: int) -> int:
     """Return the first retained revision at which the total bytes written reach `written`, capped at `last`."""
     history_start = store.first_revision
-    return history_start + bisect_left(range(history_start, last), written, key=partial(written_at, store))
+    return history_start + bisect_left(range(history_start, last), written, key=partial(bytes_written_by, store))
 
 
 def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
@@ -77,43 +78,46 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
         return due
 
     @cache
-    def floor(revision: int) -> int:
-        return first_with(store, written_at(store, revision) - extra_bytes, revision)
+    def with_extra_bytes(revision: int) -> int:
+        return first_revision_reaching(store, bytes_written_by(store, revision) - extra_bytes, revision)
 
-    return Horizon.of(zip(due.keys, map(floor, due.revisions), strict=True))
+    return Horizon.of(zip(due.keys, map(with_extra_bytes, due.revisions), strict=True))
 
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
     """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
     most_overdue = 0
-    for _, due_at, history_start in due.beside(store.horizon):
-        overdue = written_at(store, due_at) - written_at(store, history_start)
+    for _, due_at, history_start in due.zip_steps(store.horizon):
+        overdue = bytes_written_by(store, due_at) - bytes_written_by(store, history_start)
         most_overdue = max(most_overdue, overdue)
     return most_overdue
 
 
-def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
+def due_horizon(store: MvccStore, policy: HistoryBudget, now: int) -> Horizon:
     """Return the revision at which each key's history should begin, given the maximum age for its prefix."""
-    default_age = budget.age_seconds if budget.HasField("age_seconds") else _UNLIMITED_AGE_SECONDS
-    prefix_ages = {rule.prefix: rule.age_seconds for rule in budget.prefixes}
+    default_age = policy.age_seconds if policy.HasField("age_seconds") else _UNLIMITED_AGE_SECONDS
+    prefix_ages = {rule.prefix: rule.age_seconds for rule in policy.prefixes}
     # Here a Horizon maps each key to its maximum age, and not to a revision.
     ages = Horizon.of_prefixes({b"": default_age} | prefix_ages)
 
     @cache  # most ranges of keys have the same age and start
-    def due(age: int, history_start: int) -> int:
+    def due_for_range(age: int, history_start: int) -> int:
         return _due_by_age(store, age, history_start, now)
 
-    return Horizon.of((key, due(age, history_start)) for key, age, history_start in ages.beside(store.horizon))
+    return Horizon.of(
+        (key, due_for_range(age, history_start)) for key, age, history_start in ages.zip_steps(store.horizon)
+    )
 
 
-def _due_by_age(store: MvccStore, seconds: int, history_start: int, now: int) -> int:
-    """Return the revision to prune to, so that the history is at most `seconds` old."""
+def _due_by_age(store: MvccStore, max_age_seconds: int, history_start: int, now: int) -> int:
+    """Return the revision to prune to, so that the history is at most `max_age_seconds` old."""
     if store.compact_revision <= max(history_start, REVISION_EMPTY):
         return history_start
-    age = seconds * SECOND_NS
-    cutoff = now - age
+    max_age_ns = max_age_seconds * SECOND_NS
+    cutoff = now - max_age_ns
     oldest_time = time_of(store, max(history_start, REVISION_FIRST_CHANGE))
-    if oldest_time >= cutoff - age // SLACK:
+    is_young_enough = oldest_time >= cutoff - max_age_ns // SLACK
+    if is_young_enough:
         return history_start
 
     newest_too_old = newest_at(store, cutoff)
@@ -127,7 +131,7 @@ def daily_bytes(store: MvccStore, now: int) -> int:
     """Estimate the bytes written per day from the last day, or from a shorter time if the history is younger."""
     day_ago = now - _DAY_SECONDS * SECOND_NS
     start_revision = max(newest_at(store, day_ago), store.first_revision)
-    written = store.live.written - written_at(store, start_revision)
+    written = store.live.written - bytes_written_by(store, start_revision)
 
     # The empty store has no time.
     first_change = REVISION_FIRST_CHANGE if start_revision == REVISION_EMPTY else start_revision

@@ -9,6 +9,8 @@ long walk caches its result in *blocks*, which are runs of adjacent keys with on
 then updates these counts, so they always match the current state. Bulk changes of `latest` (a big delete, a large
 revoke, an installed snapshot) discard the blocks that they touch, and the next long count walks those keys again.
 
+For example, blocks begin at a, f, m and t. A count of [c, p) scans c to f and m to p, and adds the count of block f.
+
 This is only a cache: without it, counts take longer. All bounds are keys of rows.
 """
 
@@ -30,16 +32,17 @@ _CHUNK: Final = 256
 class KeyCounts:
     """The number of live keys in each block of the interval [low, high)."""
 
-    def __init__(self, low: bytes, high: bytes, ended: "Callable[[KeyCounts, int], None]") -> None:
-        """`ended(self, rows_scanned)` is called when the walk finishes."""
-        self._on_walk_end = ended
+    def __init__(self, low: bytes, high: bytes, on_walk_end: "Callable[[KeyCounts, int], None]") -> None:
+        """`on_walk_end(self, rows_scanned)` is called when the walk finishes."""
+        self._on_walk_end = on_walk_end
         self.low = low
         self.high = high
         self._block_starts: list[bytes] = [low]  # where each block begins
         self._block_counts: list[int] = [0]
-        self._pending_changes: list[tuple[bytes, int]] | None = []  # changes committed during the walk; None after it
+        self._is_walking = True
+        self._pending_changes: list[tuple[bytes, int]] = []  # changes committed during the walk
         self._blocks_to_split: set[bytes] = set()  # the first rows of the blocks that exceed BLOCK_MAX
-        self.dropped = False  # whether too much has changed during the walk for its result to be used
+        self.is_outdated = False  # whether too much has changed during the walk for its result to be used
 
     def walked(self, rows: list[bytes]) -> None:
         """Add the walk's next rows as one block. The rows must be consecutive and in order."""
@@ -48,16 +51,16 @@ class KeyCounts:
             self._block_counts.append(0)
         self._block_counts[-1] += len(rows)
 
-    def end(self, passed: int) -> None:
-        """Finish the walk. `passed` is the number of rows scanned, or 0 if the scan was abandoned."""
-        self._on_walk_end(self, passed)
+    def end(self, rows_scanned: int) -> None:
+        """Finish the walk. `rows_scanned` is 0 if the walk was abandoned."""
+        self._on_walk_end(self, rows_scanned)
 
-    def use(self) -> None:
+    def apply_pending_changes(self) -> None:
         """Apply the changes that were committed during the walk, so that the counts are current."""
-        waiting = self._pending_changes or []
-        self._pending_changes = None
-        for row, change in waiting:
-            self._add(row, change)
+        for row, delta in self._pending_changes:
+            self._adjust_count(row, delta)
+        self._pending_changes = []
+        self._is_walking = False
 
     def covers(self, low: bytes, high: bytes) -> bool:
         return self.low <= low and high <= self.high
@@ -83,7 +86,7 @@ class KeyCounts:
         part = KeyCounts(self._block_starts[first], self._start_of(end), self._on_walk_end)
         part._block_starts = self._block_starts[first:end]
         part._block_counts = self._block_counts[first:end]
-        part._pending_changes = None
+        part._is_walking = False
         return part
 
     def _start_of(self, block: int) -> bytes:
@@ -92,23 +95,23 @@ class KeyCounts:
 
     def commit(self, engine: Engine, changes: Sequence[tuple[bytes, int]]) -> None:
         """Update the counts. `changes` has a (row, 1) for each created row and a (row, -1) for each deleted row."""
-        if self._pending_changes is not None:  # the walk is still running
+        if self._is_walking:
             self._pending_changes += changes
             if len(self._pending_changes) > WAITING_MAX:
-                self.dropped = True
+                self.is_outdated = True
             return
 
-        for row, change in changes:
-            self._add(row, change)
+        for row, delta in changes:
+            self._adjust_count(row, delta)
         for low in self._blocks_to_split:
             self._split(engine, low)
         self._blocks_to_split.clear()
 
-    def _add(self, row: bytes, change: int) -> None:
+    def _adjust_count(self, row: bytes, delta: int) -> None:
         if not self.low <= row < self.high:
             return
         block = bisect_right(self._block_starts, row) - 1
-        self._block_counts[block] += change
+        self._block_counts[block] += delta
         if self._block_counts[block] > BLOCK_MAX:
             self._blocks_to_split.add(self._block_starts[block])
         elif not self._block_counts[block] and len(self._block_starts) > 1:
@@ -140,15 +143,15 @@ class KeyCounts:
         first = bisect_left(starts, low)
         end = len(starts) if high >= self.high else bisect_right(starts, high) - 1
         if first >= end:
-            return _walk(engine, low, high)
+            return _count_by_scanning(engine, low, high)
 
-        before = _walk(engine, low, starts[first])
+        before = _count_by_scanning(engine, low, starts[first])
         between = sum(self._block_counts[first:end])
-        after = _walk(engine, starts[end], high) if end < len(starts) else 0
+        after = _count_by_scanning(engine, starts[end], high) if end < len(starts) else 0
         return before + between + after
 
 
-def _walk(engine: Engine, low: bytes, high: bytes) -> int:
+def _count_by_scanning(engine: Engine, low: bytes, high: bytes) -> int:
     if low >= high:
         return 0
     scan = engine.scan(low, high)

@@ -141,7 +141,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     if needs_sort(request):
         kvs = await sorted_kvs(kvs, request, budget)
     elif has_next_page and not isinstance(source, Unexpired):
-        _note_page(reader, request, kvs, count)
+        _cache_count_for_next_page(reader, request, kvs, count)
 
     more = 0 < request.limit < len(kvs)
     if more:
@@ -177,17 +177,17 @@ async def _read_kvs(
     lookahead = Lookahead(reader, request, source, fetch_max)
     await lookahead.advance([])  # prefetches the values of the first step
     while not source.ended:
-        missing = _CHUNK if fetch_max == _FETCH_ALL else fetch_max - len(kvs)
-        if missing <= 0:
+        keys_needed = _CHUNK if fetch_max == _FETCH_ALL else fetch_max - len(kvs)
+        if keys_needed <= 0:
             break
-        chunk = source.kvs(min(missing, _CHUNK))
+        chunk = source.kvs(min(keys_needed, _CHUNK))
         if not source.ended:
             await lookahead.advance(chunk)
         keys_read += len(chunk)
         size = sum(map(len, chunk))
-        meter.examine(len(chunk) * cost_per_key + source.passed_over, size)
+        meter.examine(len(chunk) * cost_per_key + source.wasted_rows, size)
 
-        chunk = _select(request, chunk)
+        chunk = _apply_filters(request, chunk)
         meter.keep(chunk)
         kvs += chunk
 
@@ -202,7 +202,7 @@ async def _read_kvs(
     return kvs, keys_read
 
 
-def _select(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
+def _apply_filters(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
     """Apply the request's filters, and drop the values if neither the response nor the sort needs them."""
     if has_filters(request):
         kvs = [kv for kv in kvs if _passes_filters(request, kv)]
@@ -211,7 +211,7 @@ def _select(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
     return kvs
 
 
-def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: int) -> None:
+def _cache_count_for_next_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: int) -> None:
     """Remember the count for the next page. `kvs` has this page's KeyValues and the first one after the page."""
     if isinstance(reader, ReadView):
         revision = request.revision if request.revision > 0 else reader.latest_revision
@@ -254,7 +254,7 @@ async def count_rest(source: Source, meter: Meter, budget: Budget) -> int:
     while not source.ended:
         counted = source.count(_CHUNK)
         count += counted
-        meter.examine(counted + source.passed_over, source.counted_bytes)
+        meter.examine(counted + source.wasted_rows, source.counted_bytes)
         await budget.pause_if_spent()
     return count
 
@@ -262,7 +262,12 @@ async def count_rest(source: Source, meter: Meter, budget: Budget) -> int:
 async def _open_source(
     reader: Reader, request: RangeRequest, leaves_keys_unread: bool, meter: Meter, budget: Budget
 ) -> tuple[Source, int | None]:
-    """Return a Source for the range's keys, and the total count if it is known without reading them."""
+    """Return a Source for the range's keys, and the total count if it is known without reading them.
+
+    A response always has the total count. If only some keys are read, counting the rest would be most of the work. So
+    the count of live keys comes from the store's cache, which is filled here if necessary. At a past revision, the
+    count is known only if this request asks for the page after one that was served before.
+    """
     low, high = _interval(request)
     # A txn's range must be charged the same in its dry run as when it is applied, so both read it in the same way.
     needs_fixed_cost = meter.has_allowance

@@ -5,6 +5,9 @@ revisions. The index (the rows of `versions`) costs a few rows for each key that
 known in advance. So a search reads the log, and spends as much on the index as it has wasted on other keys. Once
 it has visited all keys, it uses the index alone. It thus costs at most about twice as much as the better way.
 
+For example, one key has changed twice among a million events. After a few dozen events of other keys, the search
+spends one step on the index, and then looks up just those two events.
+
 A *position* is an event's revision and sub-revision as one number, of 8 + 4 bytes. Both kinds of rows end in it:
 
     events     "e" POSITION                 -> the encoded event
@@ -55,7 +58,7 @@ def _version_position(row: bytes) -> int:
     return _POSITION_END - 1 - int.from_bytes(row[-_POSITION_BYTES:], "big")
 
 
-def _versions_before(prefix: bytes, position: int) -> bytes:
+def _first_version_row_before(prefix: bytes, position: int) -> bytes:
     """Return the row at which a key's versions before `position` begin."""
     return prefix + (_POSITION_END - position).to_bytes(_POSITION_BYTES, "big")
 
@@ -91,7 +94,12 @@ class _Span:
 
 @final
 class _Index:
-    """Merges the versions of a range's keys into the order of the log. All keys must be visited first."""
+    """Sorts the versions of a range's keys into the order of the log, with a heap.
+
+    `visit_keys` fills the heap until the index `is_ready`, and then `pop` empties it. A key with many versions does not
+    get all of them onto the heap. If it changed at the positions 3, 8, 20 and so on, only 3 is pushed, together with
+    the key's prefix. Popping that entry *refills* the heap with the key's next few versions.
+    """
 
     def __init__(self, low: bytes, high: bytes | None, span: _Span) -> None:
         self._next_row, self._end_row = schema.version_rows(low, high)
@@ -111,15 +119,7 @@ class _Index:
         self.is_ready = scan.done
 
         if not scan.done:
-            # The last key may have any number of further versions, so seek to the ones that are needed.
-            last_prefix = rows[-1][:-_POSITION_BYTES]
-            newest_of_last_key = rows.pop()
-            while rows and rows[-1].startswith(last_prefix):
-                newest_of_last_key = rows.pop()
-            if _version_position(newest_of_last_key) >= self.span.first:
-                self._push_versions_of_key(reader, last_prefix, self.span, count=1)
-                cost += SEEK_COST
-            self._next_row = schema.version_end(last_prefix)
+            cost += self._visit_last_key(reader, rows)
             # Take longer steps where keys have few versions, since fewer of the scanned rows are then discarded.
             complete_keys = len({row[:-_POSITION_BYTES] for row in rows})
             self._step_rows = min(ROWS_MIN * (complete_keys + 1), ROWS_MAX)
@@ -132,10 +132,26 @@ class _Index:
             self._drop_farther_half()
         return cost
 
+    def _visit_last_key(self, reader: EngineReader, rows: list[bytes]) -> int:
+        """Remove the last key's rows from `rows`, push its first version within the span, and return the cost.
+
+        The scan has stopped within this key, which may have any number of further versions. So seek instead.
+        """
+        prefix = rows[-1][:-_POSITION_BYTES]
+        newest_row = rows.pop()
+        while rows and rows[-1].startswith(prefix):
+            newest_row = rows.pop()
+        self._next_row = schema.version_end(prefix)
+
+        if _version_position(newest_row) < self.span.first:
+            return 0  # all of the key's versions are too old
+        self._push_versions_of_key(reader, prefix, self.span, count=1)
+        return SEEK_COST
+
     def _push_versions_of_key(self, reader: EngineReader, prefix: bytes, span: _Span, count: int) -> None:
         """Push a key's next `count` versions within `span`. If it may have more, the last entry carries its prefix."""
-        low = _versions_before(prefix, span.end)
-        high = _versions_before(prefix, span.first)
+        low = _first_version_row_before(prefix, span.end)
+        high = _first_version_row_before(prefix, span.first)
         # A key's newest version is stored first.
         scan = reader.scan(low, high) if span.backwards else reader.scan_back(low, high)
         rows = scan.keys(count)
@@ -144,8 +160,8 @@ class _Index:
             self._push(_version_position(row), prefix if has_more else _NO_REFILL)
 
     def _push(self, position: int, prefix: bytes) -> None:
-        order = -position if self.span.backwards else position
-        heappush(self._heap, (order, prefix))
+        heap_order = -position if self.span.backwards else position
+        heappush(self._heap, (heap_order, prefix))
         self.heap_bytes += _ENTRY_BYTES + len(prefix)
 
     def _drop_farther_half(self) -> None:
@@ -168,9 +184,9 @@ class _Index:
         """Remove and return the next position, or None at the end. The search may have passed it already in the log."""
         if not self._heap:
             return None
-        order, prefix = heappop(self._heap)
+        heap_order, prefix = heappop(self._heap)
         self.heap_bytes -= _ENTRY_BYTES + len(prefix)
-        position = abs(order)
+        position = abs(heap_order)
         if prefix != _NO_REFILL:
             self._push_versions_of_key(reader, prefix, self.span.after(position), ROWS_MIN)
         return position
@@ -186,8 +202,8 @@ class EventSearch:
     def __init__(self, low: bytes, high: bytes | None, first: bytes, end: bytes, backwards: bool = False) -> None:
         self._low = low
         self._high = high
-        self._common_prefix = _common_part(low, high)
-        self._span = _Span(_position_of(first), _position_of(end), backwards)
+        self._common_prefix = _shared_key_prefix(low, high)
+        self._remaining = _Span(_position_of(first), _position_of(end), backwards)
         self._index: _Index | None = None
         # The cost that may be spent on building the index. It grows by what the log wastes on other keys.
         self._index_credit = 0
@@ -195,12 +211,12 @@ class EventSearch:
 
     @property
     def done(self) -> bool:
-        return self._span.first >= self._span.end
+        return self._remaining.first >= self._remaining.end
 
     @property
     def first_revision(self) -> int:
         """The oldest revision that is not completely searched."""
-        return self._span.first >> _SUB_BITS
+        return self._remaining.first >> _SUB_BITS
 
     @property
     def uses_index(self) -> bool:
@@ -216,33 +232,36 @@ class EventSearch:
     def put_back(self, events: list[StoredEvent]) -> None:
         """Make a forward search return the last events of its last step again."""
         positions = [_position_of(row) for row, _ in events]
-        self._span = _Span(positions[0], self._span.end, backwards=False)
+        self._remaining = _Span(positions[0], self._remaining.end, backwards=False)
         if self._index is not None:
             self._index.put_back(positions)
 
     def step(self, reader: EngineReader) -> list[StoredEvent]:
         """Return the next events. An empty result does not mean `done`."""
-        if max(self.first_revision, reader.first_revision) < reader.indexed_revision:
+        lacks_versions = max(self.first_revision, reader.first_revision) < reader.indexed_revision
+        if lacks_versions:
             self._index = None  # an earlier release has deleted these rows of `versions`
             return self._read_log(reader)
         if self._index is not None and self._index.is_ready:
-            return self._fetch(reader, self._index)
+            return self._read_by_index(reader, self._index)
         if self._index_credit <= 0:
             return self._read_log(reader)
+
+        # The log has wasted enough to pay for one more step of building the index.
         if self._index is None:
-            self._index = _Index(self._low, self._high, self._span)
+            self._index = _Index(self._low, self._high, self._remaining)
         self._index_credit -= self._index.visit_keys(reader)
         return []
 
     def _read_log(self, reader: EngineReader) -> list[StoredEvent]:
         """Return the range's events among the next rows of the log, and credit the index with the wasted cost."""
-        first = _event_row(self._span.first)
-        end = _event_row(self._span.end)
-        scan = reader.scan_back(first, end) if self._span.backwards else reader.scan(first, end)
+        first = _event_row(self._remaining.first)
+        end = _event_row(self._remaining.end)
+        scan = reader.scan_back(first, end) if self._remaining.backwards else reader.scan(first, end)
         rows = scan.rows(self._step_rows)
         self._step_rows = min(2 * self._step_rows, ROWS_MAX)
         if scan.done:
-            self._advance_past(self._span.last)
+            self._advance_past(self._remaining.last)
         else:
             last_row, _ = rows[-1]
             self._advance_past(_position_of(last_row))
@@ -258,7 +277,7 @@ class EventSearch:
         self._index_credit += cost_of(rows) - cost_of(events) - SEEK_COST * len(events)
         return events
 
-    def _fetch(self, reader: EngineReader, index: _Index) -> list[StoredEvent]:
+    def _read_by_index(self, reader: EngineReader, index: _Index) -> list[StoredEvent]:
         """Return the events at the index's next positions."""
         events: list[StoredEvent] = []
         size = 0
@@ -270,7 +289,7 @@ class EventSearch:
                 self._advance_past(index.span.last)
                 self._index = None
                 break
-            if not self._span.has(position):
+            if not self._remaining.has(position):
                 continue  # the log has reached this event first
 
             self._advance_past(position)
@@ -287,12 +306,12 @@ class EventSearch:
         return events
 
     def _advance_past(self, position: int) -> None:
-        self._span = self._span.after(position)
+        self._remaining = self._remaining.after(position)
         if self._index is not None:
             self._index.span = self._index.span.after(position)
 
 
-def _common_part(low: bytes, high: bytes | None) -> bytes:
+def _shared_key_prefix(low: bytes, high: bytes | None) -> bytes:
     """Return a substring common to all keys of [low, high). Events without it can be skipped without parsing."""
     is_prefix = low.strip(b"\xff") and high == schema.after(low)  # `after` is undefined for a key of only ff bytes
     is_single_key = high == low + b"\0"

@@ -12,7 +12,7 @@ class Source(ABC):
 
     ended = False
     reads_versions = False  # whether the next keys come from `versions` instead of `latest`
-    passed_over = 0  # how many rows the last step read and skipped
+    wasted_rows = 0  # how many rows the last step read and skipped
     counted_bytes = 0  # the size of the values that the last `count` had to read
 
     @abstractmethod
@@ -63,7 +63,7 @@ class Unexpired(Source):
         stored = self._source.kvs(count)
         kvs = [kv for kv in stored if self._reader.deadline_of(key_of(kv), kv) > self._expired_until]
         self.ended = self._source.ended
-        self.passed_over = self._source.passed_over + len(stored) - len(kvs)
+        self.wasted_rows = self._source.wasted_rows + len(stored) - len(kvs)
         return kvs
 
     def count(self, count: int) -> int:

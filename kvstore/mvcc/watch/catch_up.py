@@ -25,10 +25,12 @@ CHUNK: Final = 256  # events encoded at once
 SLICES_MAX: Final = 16  # how many slices of events are cached for other watchers; 16 MB at most
 SEARCHES_BYTES_MAX: Final = 64 << 20  # the memory of all searches that wait for their watcher's next slice
 
+Slice = tuple[list[wire.Encoded], int]  # the events by revision, and the last revision that was searched
+
 _revision = attrgetter("revision")
 
 
-class Position(Protocol):
+class UnsyncedWatcher(Protocol):
     """The fields of a watcher that determine which events it still needs."""
 
     next_revision: int
@@ -51,13 +53,13 @@ class RecentEvents:
         self._recent_bytes = 0
         self._recent_events = 0
 
-    def add(self, item: RevisionEvents) -> None:
-        if item.stored:  # a big delete, whose events are only in the store
-            self.clear(item.revision)
+    def add(self, revision_events: RevisionEvents) -> None:
+        if revision_events.stored:  # a big delete, whose events are only in the store
+            self.clear(revision_events.revision)
             return
-        self._recent.append(item)
-        self._recent_bytes += _size_of(item)
-        self._recent_events += len(item.events)
+        self._recent.append(revision_events)
+        self._recent_bytes += _size_of(revision_events)
+        self._recent_events += len(revision_events.events)
 
     def trim(self) -> None:
         """Drop the oldest revisions until the buffer is within its limits."""
@@ -77,28 +79,28 @@ class RecentEvents:
         self._recent_events = 0
         self.first_revision = revision + 1
 
-    def read(self, watcher: Position, revision: int) -> tuple[list[wire.Encoded], int]:
-        """Return the watcher's next slice of events, and the last revision that it covers (at most `revision`)."""
+    def read(self, watcher: UnsyncedWatcher, up_to: int) -> Slice:
+        """Return the watcher's next slice of events, and the last revision that it covers (at most `up_to`)."""
         low, high = watcher.bounds
         encoded: list[wire.Encoded] = []
         size = 0
-        for at in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
-            item = self._recent[at]
-            matching = [event for event in item.events if contains(low, high, event.key)]
+        for position in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
+            revision_events = self._recent[position]
+            matching = [event for event in revision_events.events if contains(low, high, event.key)]
             if not matching:
                 continue
-            if item.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
+            if revision_events.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
                 matching = [AppliedEvent(event.key, event.event, event.is_delete, prev=None) for event in matching]
-            events = wire.encode_events(self._store, item.revision, matching, watcher.variant)
+            events = wire.encode_events(self._store, revision_events.revision, matching, watcher.variant)
             if not events:
                 continue
 
             if size >= self._limits.catch_up_bytes:
                 last_revision, _ = encoded[-1]
                 return encoded, last_revision
-            encoded.append((item.revision, events))
+            encoded.append((revision_events.revision, events))
             size += sum(map(len, events))
-        return encoded, revision
+        return encoded, up_to
 
 
 @final
@@ -108,55 +110,55 @@ class StoredEvents:
     def __init__(self, store: MvccStore, limits: WatchLimits) -> None:
         self._store = store
         self._limits = limits
-        self._slices: dict[object, tuple[list[wire.Encoded], int]] = {}
-        self._searches: dict[Position, EventSearch] = {}
-        self._searches_bytes = 0
+        self._cached_slices: dict[object, Slice] = {}
+        self._paused_searches: dict[UnsyncedWatcher, EventSearch] = {}
+        self._paused_searches_bytes = 0
 
-    def _take_search(self, watcher: Position, revision: int) -> EventSearch:
-        """Return the search that the watcher's last slice has left unfinished, or a new one up to `revision`."""
-        search = self._searches.get(watcher)
+    def _resume_or_begin_search(self, watcher: UnsyncedWatcher, up_to: int) -> EventSearch:
+        """Return the search that the watcher's last slice has left unfinished, or a new one that ends at `up_to`."""
+        search = self._paused_searches.get(watcher)
         self.drop_search(watcher)
         if search is not None and search.first_revision == watcher.next_revision:
             return search
         low, high = watcher.bounds
-        return EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(revision + 1))
+        return EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(up_to + 1))
 
-    def _keep_search(self, watcher: Position, search: EventSearch) -> None:
-        if not watcher.removed and self._searches_bytes + search.size <= SEARCHES_BYTES_MAX:
-            self._searches[watcher] = search
-            self._searches_bytes += search.size
+    def _pause_search(self, watcher: UnsyncedWatcher, search: EventSearch) -> None:
+        if not watcher.removed and self._paused_searches_bytes + search.size <= SEARCHES_BYTES_MAX:
+            self._paused_searches[watcher] = search
+            self._paused_searches_bytes += search.size
 
-    def drop_search(self, watcher: Position) -> None:
-        if watcher in self._searches:
-            self._searches_bytes -= self._searches.pop(watcher).size
+    def drop_search(self, watcher: UnsyncedWatcher) -> None:
+        if watcher in self._paused_searches:
+            self._paused_searches_bytes -= self._paused_searches.pop(watcher).size
 
     def clear(self) -> None:
-        self._slices.clear()
-        self._searches.clear()
-        self._searches_bytes = 0
+        self._cached_slices.clear()
+        self._paused_searches.clear()
+        self._paused_searches_bytes = 0
 
-    async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
+    async def read(self, watcher: UnsyncedWatcher, up_to: int, meter: Meter) -> Slice:
         """Like RecentEvents.read. Slices are cached, so many clients that reconnect together cause only one read."""
         store = self._store
         # A compaction removes previous values and an erasure removes values, so either outdates the cached slices.
         cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased)
-        cached = self._slices.get(cache_key)
+        cached = self._cached_slices.get(cache_key)
         if cached is not None:
             return cached
 
-        encoded, last_revision = await self._read_stored(watcher, revision, meter)
+        encoded, last_revision = await self._read_stored(watcher, up_to, meter)
         size = sum([sum(map(len, events)) for _, events in encoded])
         if size <= 2 * self._limits.catch_up_bytes:  # a slice with a big delete is too large to cache
-            if len(self._slices) >= SLICES_MAX:
-                oldest = next(iter(self._slices))
-                del self._slices[oldest]
-            self._slices[cache_key] = (encoded, last_revision)
+            if len(self._cached_slices) >= SLICES_MAX:
+                oldest = next(iter(self._cached_slices))
+                del self._cached_slices[oldest]
+            self._cached_slices[cache_key] = (encoded, last_revision)
         return encoded, last_revision
 
-    async def _read_stored(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
-        """Read and encode events in time slices, since a single revision may be large."""
+    async def _read_stored(self, watcher: UnsyncedWatcher, up_to: int, meter: Meter) -> Slice:
+        """Read and encode a slice. This pauses now and then, since a single revision may be large."""
         with self._store.view() as view:  # so that pruning removes no event during the search
-            revisions, last_revision = await self._find(view, watcher, revision, meter)
+            revisions, last_revision = await self._search_slice(view, watcher, up_to, meter)
 
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
@@ -164,28 +166,32 @@ class StoredEvents:
         step = 1 if watcher.variant & PREV_KV else CHUNK
         prev_bytes = 0
 
-        for item in revisions:
+        for revision_events in revisions:
             events: list[bytes] = []  # filled by the loop below
-            encoded.append((item.revision, events))
-            for at in range(0, len(item.events), step):
-                chunk = item.events[at : at + step]
+            encoded.append((revision_events.revision, events))
+            for position in range(0, len(revision_events.events), step):
+                chunk = revision_events.events[position : position + step]
                 if watcher.variant & PREV_KV:
-                    event = self._with_prev(item.events[at], item.revision)
+                    event = self._with_prev(revision_events.events[position], revision_events.revision)
                     chunk = [event]
                     if event.prev is not None:
                         meter.keep([event.prev])
                         prev_bytes += len(event.prev)
-                events += wire.encode_events(self._store, item.revision, chunk, watcher.variant)
+                events += wire.encode_events(self._store, revision_events.revision, chunk, watcher.variant)
                 await budget.pause_if_spent()
             if prev_bytes >= self._limits.catch_up_bytes:
-                return encoded, item.revision
+                return encoded, revision_events.revision
         return encoded, last_revision
 
-    async def _find(
-        self, view: ReadView, watcher: Position, revision: int, meter: Meter
+    async def _search_slice(
+        self, view: ReadView, watcher: UnsyncedWatcher, up_to: int, meter: Meter
     ) -> tuple[list[RevisionEvents], int]:
-        """Return a slice of whole revisions, and the last revision that it covers."""
-        search = self._take_search(watcher, revision)
+        """Return a slice of whole revisions, and the last revision that it covers.
+
+        The slice ends when the search is done, when the slice has enough bytes, or when the search has scanned enough
+        revisions. In the last two cases the search is paused, so that the next slice need not build its index again.
+        """
+        search = self._resume_or_begin_search(watcher, up_to)
         slice_end = watcher.next_revision + self._limits.catch_up_revisions
         revisions: list[RevisionEvents] = []
         size = 0
@@ -197,19 +203,19 @@ class StoredEvents:
             is_between_revisions = not revisions or revisions[-1].revision < search.first_revision
             has_scanned_enough = search.first_revision >= slice_end and not search.uses_index
             if is_between_revisions and has_scanned_enough:
-                self._keep_search(watcher, search)
+                self._pause_search(watcher, search)
                 break
 
             # The store's iterators have bounds, and so cross no tombstones of other ranges. Use the view only if a
             # snapshot or pruning has changed the store's history meanwhile.
             store_has_same_events = self._store.engine is view.engine and self._store.pruned is view.pruned
             events = search.step(self._store if store_has_same_events else view)
-            for at, (row, event) in enumerate(events):
+            for position, (row, event) in enumerate(events):
                 event_revision, _ = schema.split_event(row)
                 if not revisions or revisions[-1].revision != event_revision:
                     if size >= self._limits.catch_up_bytes:
-                        search.put_back(events[at:])  # the slice is full, so the next one begins with these events
-                        self._keep_search(watcher, search)
+                        search.put_back(events[position:])  # the slice is full, so these begin the next one
+                        self._pause_search(watcher, search)
                         return revisions, event_revision - 1
                     revisions.append(RevisionEvents(event_revision, []))
                 meter.keep([event])
@@ -225,9 +231,9 @@ class StoredEvents:
         return AppliedEvent(event.key, event.event, event.is_delete, prev_kv(self._store, event.key, revision))
 
 
-def _size_of(item: RevisionEvents) -> int:
+def _size_of(revision_events: RevisionEvents) -> int:
     size = 0
-    for event in item.events:
+    for event in revision_events.events:
         size += len(event.event)
         if event.prev is not None:
             size += len(event.prev)

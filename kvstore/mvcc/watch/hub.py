@@ -57,7 +57,7 @@ class WatchSink(Protocol):
     def send(self, messages: list[bytes]) -> None: ...
 
 
-def _footprint(key: bytes, range_end: bytes) -> int:
+def _watcher_memory(key: bytes, range_end: bytes) -> int:
     """Estimate the memory that a watcher takes, including its entry in the index."""
     return 1024 + 2 * (len(key) + len(range_end))
 
@@ -99,14 +99,14 @@ class Watcher:
         self.had_events = False  # whether the watcher has had events since the last periodic progress report
 
     @property
-    def is_ahead(self) -> bool:
+    def starts_in_future(self) -> bool:
         """Whether the watcher starts at a future revision, so that progress reports do not apply to it."""
         return self.next_revision > self.stream.hub.revision + 1
 
     @property
-    def is_at_present(self) -> bool:
+    def may_report_progress(self) -> bool:
         """Whether the hub's revision is the watcher's position, so that it may be reported as progress."""
-        return self.synced and not self.is_ahead
+        return self.synced and not self.starts_in_future
 
     @property
     def bounds(self) -> tuple[bytes, bytes | None]:
@@ -126,8 +126,8 @@ class WatchHub:
         self.streams: set[WatchStream] = set()
         self._index: WatchIndex[Watcher] = WatchIndex()
         self._unsynced: dict[Watcher, None] = {}  # an ordered set, served first come, first served
-        self._recent = RecentEvents(store, limits)
-        self._stored = StoredEvents(store, limits)
+        self._recent_events = RecentEvents(store, limits)
+        self._stored_events = StoredEvents(store, limits)
         self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # the total over all watchers
         self._batch_deliveries = 0  # responses queued by the current `notify`, which may send only `deliveries_max`
@@ -165,28 +165,30 @@ class WatchHub:
 
         unsent: list[RevisionEvents] = []
         self._batch_deliveries = 0
-        for item in batch:
-            assert item.revision > self.revision, f"revision {item.revision} after {self.revision}"
-            if item.stored:  # a big delete, whose events must be read from the store
+        for revision_events in batch:
+            assert revision_events.revision > self.revision, (
+                f"revision {revision_events.revision} after {self.revision}"
+            )
+            if revision_events.stored:  # a big delete, whose events must be read from the store
                 self._fan_out(unsent)
                 unsent = []
-                self._cut_all(item.revision, item.revision)
+                self._unsync_watchers_needing(revision_events.revision, revision_events.revision)
             else:
-                unsent.append(item)
-            self.revision = item.revision
-            self._recent.add(item)
-        self._recent.trim()
+                unsent.append(revision_events)
+            self.revision = revision_events.revision
+            self._recent_events.add(revision_events)
+        self._recent_events.trim()
         self._fan_out(unsent)
 
     def _fan_out(self, batch: list[RevisionEvents]) -> None:
         """Send the events to the synced watchers of their keys."""
         by_group: dict[Group[Watcher], list[RevisionEvents]] = {}
-        for item in batch:
-            for event in item.events:
+        for revision_events in batch:
+            for event in revision_events.events:
                 for group in self._index.find(event.key):
                     revisions = by_group.setdefault(group, [])
-                    if not revisions or revisions[-1].revision != item.revision:
-                        revisions.append(RevisionEvents(item.revision, []))
+                    if not revisions or revisions[-1].revision != revision_events.revision:
+                        revisions.append(RevisionEvents(revision_events.revision, []))
                     revisions[-1].events.append(event)
 
         streams_to_flush: dict[WatchStream, None] = {}
@@ -203,32 +205,34 @@ class WatchHub:
 
         A watcher that cannot take them now becomes unsynced.
         """
-        shared: dict[int, tuple[list[bytes], int]] = {}  # the responses and their number of events, by variant
-        first = batch[0].revision
+        responses_by_variant: dict[int, tuple[list[bytes], int]] = {}  # each with its number of events
+        first_revision = batch[0].revision
         for watcher in list(group.watchers):
-            if watcher.next_revision > first:  # it starts later, so it cannot share the others' responses
-                requested = [item for item in batch if item.revision >= watcher.next_revision]
+            if watcher.next_revision > first_revision:  # it starts later, so it cannot share the others' responses
+                requested = [
+                    revision_events for revision_events in batch if revision_events.revision >= watcher.next_revision
+                ]
                 encoded = wire.encode_revisions(self.store, requested, watcher.variant)
-                responses, count = self._responses(encoded, watcher.variant)
-            elif watcher.variant in shared:
-                responses, count = shared[watcher.variant]
+                responses, event_count = self._build_responses(encoded, watcher.variant)
+            elif watcher.variant in responses_by_variant:
+                responses, event_count = responses_by_variant[watcher.variant]
             else:
                 encoded = wire.encode_revisions(self.store, batch, watcher.variant)
-                shared[watcher.variant] = self._responses(encoded, watcher.variant)
-                responses, count = shared[watcher.variant]
+                responses_by_variant[watcher.variant] = self._build_responses(encoded, watcher.variant)
+                responses, event_count = responses_by_variant[watcher.variant]
             if not responses:
                 continue  # its filters exclude all of these events
 
             is_held_back = watcher.stream.is_over_budget or self._batch_deliveries >= self.limits.deliveries_max
-            if is_held_back or not self._reserve(responses):
-                self._cut(watcher, max(first, watcher.next_revision))
+            if is_held_back or not self._try_reserve_memory(responses):
+                self._cut(watcher, max(first_revision, watcher.next_revision))
                 continue
             self._batch_deliveries += len(responses)
-            self.sent_events += count
+            self.sent_events += event_count
             streams_to_flush[watcher.stream] = None
             watcher.stream.queue(watcher, responses)
 
-    def _reserve(self, responses: list[bytes]) -> bool:
+    def _try_reserve_memory(self, responses: list[bytes]) -> bool:
         """Reserve memory for the responses if they are large. Returns False if there is no room."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))  # one response is the usual case
         if size > SMALL_BYTES:
@@ -237,28 +241,28 @@ class WatchHub:
             self._unflushed_bytes += size
         return True
 
-    def _responses(self, encoded: list[wire.Encoded], variant: int) -> tuple[list[bytes], int]:
+    def _build_responses(self, encoded: list[wire.Encoded], variant: int) -> tuple[list[bytes], int]:
         """Responses without a watch id, and how many events they have."""
         responses = wire.event_responses(encoded, variant, self.limits.response_bytes_max, self.header)
         return responses, sum([len(events) for _, events in encoded])
 
     def drop_cached_events(self) -> None:
         """Drop cached events after an erasure, so that unsynced watchers read the erased versions from the store."""
-        self._recent.clear(self.revision)
-        self._stored.clear()
+        self._recent_events.clear(self.revision)
+        self._stored_events.clear()
 
     def reload(self) -> None:
         """Resynchronise after the store has advanced without a `notify` for each revision."""
         first_missing = self.revision + 1
         self.revision = self.store.current_revision
-        self._recent.clear(self.revision)
-        self._cut_all(first_missing, self.revision)
+        self._recent_events.clear(self.revision)
+        self._unsync_watchers_needing(first_missing, self.revision)
 
     # From synced to unsynced and back
 
     def admit(self, watcher: Watcher) -> None:
         """Add a new watcher, synced or unsynced."""
-        self.watcher_bytes += _footprint(watcher.key, watcher.range_end)
+        self.watcher_bytes += _watcher_memory(watcher.key, watcher.range_end)
         if watcher.next_revision > self.revision:
             self._make_synced(watcher)
         else:
@@ -267,7 +271,7 @@ class WatchHub:
     def remove(self, watcher: Watcher) -> None:
         assert not watcher.removed
         watcher.removed = True
-        self.watcher_bytes -= _footprint(watcher.key, watcher.range_end)
+        self.watcher_bytes -= _watcher_memory(watcher.key, watcher.range_end)
         if watcher.synced:
             self._index.remove(*watcher.bounds, watcher)
         else:
@@ -276,9 +280,9 @@ class WatchHub:
     def _leave_unsynced(self, watcher: Watcher) -> None:
         del self._unsynced[watcher]
         watcher.stream.unsynced_count -= 1
-        self._stored.drop_search(watcher)
+        self._stored_events.drop_search(watcher)
         if not self._unsynced:
-            self._stored.clear()
+            self._stored_events.clear()
 
     def _make_synced(self, watcher: Watcher) -> None:
         watcher.synced = True
@@ -296,7 +300,7 @@ class WatchHub:
         watcher.next_revision = next_revision
         self._make_unsynced(watcher)
 
-    def _cut_all(self, first: int, last: int) -> None:
+    def _unsync_watchers_needing(self, first: int, last: int) -> None:
         """Mark watchers as unsynced if they need revisions `first` to `last`, which must be read from the store."""
         for group in self._index.groups():
             for watcher in list(group.watchers):
@@ -309,52 +313,54 @@ class WatchHub:
         """Send one slice of events to each unsynced watcher whose stream has room. Returns True if more can be sent."""
         budget = self.store.budget()
         for watcher in list(self._unsynced):
-            if not watcher.removed and not watcher.synced and watcher.stream.takes_more:
+            if not watcher.removed and not watcher.synced and watcher.stream.has_room_to_catch_up:
                 await self._catch_up(watcher)
                 await budget.pause_if_spent()
-        return any(watcher.stream.takes_more for watcher in self._unsynced)
+        return any(watcher.stream.has_room_to_catch_up for watcher in self._unsynced)
 
     async def _catch_up(self, watcher: Watcher) -> None:
         """Send an unsynced watcher its next slice of events. If that fails, postpone or cancel the watcher."""
         # Compacted events are still stored, but cancel a compacted watch anyway, as etcd does. Otherwise, a client that
         # lists keys and then watches could see events that are older than its list.
-        compacted = self.store.compact_revision
-        if watcher.next_revision < compacted and not self._may_pass_compaction(watcher):
+        compact_revision = self.store.compact_revision
+        if watcher.next_revision < compact_revision and not self._may_pass_compaction(watcher):
             watcher.stream.cancel_compacted(watcher)
             return
 
         meter = Meter(self.store.responses)
         try:
-            if watcher.next_revision >= self._recent.first_revision:
+            if watcher.next_revision >= self._recent_events.first_revision:
                 # Nothing awaits from here on, so no new event can arrive before the watcher is synced.
-                encoded, last_revision = self._recent.read(watcher, self.revision)
+                encoded, last_revision = self._recent_events.read(watcher, self.revision)
             else:
-                encoded, last_revision = await self._stored.read(watcher, self.revision, meter)
+                encoded, last_revision = await self._stored_events.read(watcher, self.revision, meter)
             # Cached events were not charged to the memory budget. Charge them here, because the response copies them.
             if not meter.size:
                 for _, events in encoded:
                     meter.keep(events)
         except KvError as error:
             if not watcher.removed:
-                self._postpone(watcher, error, meter.size)
+                self._wait_for_memory_or_cancel(watcher, error, meter.size)
             return
         finally:
             meter.release()
         if not watcher.removed:
-            self._deliver(watcher, encoded, last_revision, compacted)
+            self._deliver(watcher, encoded, last_revision, compact_revision)
 
-    def _deliver(self, watcher: Watcher, encoded: list[wire.Encoded], last_revision: int, compacted: int) -> None:
-        """Send a slice of events up to `last_revision`. `compacted` is the compact revision at the time of the read.
+    def _deliver(
+        self, watcher: Watcher, encoded: list[wire.Encoded], last_revision: int, compact_revision: int
+    ) -> None:
+        """Send a slice of events up to `last_revision`. `compact_revision` is as of the time of the read.
 
         The watcher becomes synced if it now lacks nothing. It is cancelled if the slice has a compacted event.
         """
-        is_behind_compaction = watcher.next_revision < compacted
-        if is_behind_compaction and any(events for revision, events in encoded if revision < compacted):
+        is_behind_compaction = watcher.next_revision < compact_revision
+        if is_behind_compaction and any(events for revision, events in encoded if revision < compact_revision):
             watcher.stream.cancel_compacted(watcher)
             return
 
         if encoded:
-            responses, count = self._responses(encoded, watcher.variant)
+            responses, count = self._build_responses(encoded, watcher.variant)
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
@@ -370,7 +376,11 @@ class WatchHub:
             self._make_synced(watcher)
 
     def _may_pass_compaction(self, watcher: Watcher) -> bool:
-        """Whether the watcher survives a compaction. It must have opted in, and its keys' history must be complete."""
+        """Whether the watcher survives a compaction. It must have opted in, and its keys' history must be complete.
+
+        For example, a watcher is at revision 50, and the store is compacted to 80. etcd would cancel the watcher. Here
+        the history can still show that none of its keys changed in between, and then it has missed nothing.
+        """
         if not watcher.compaction_progress:
             return False
         # Check the compact revision as well as the watcher's position. A restore that raises the revision compacts up
@@ -378,7 +388,7 @@ class WatchHub:
         revisions = (watcher.next_revision - 1, self.store.compact_revision)
         return all(is_complete_after(self.store, revision, watcher.bounds) for revision in revisions)
 
-    def _postpone(self, watcher: Watcher, error: KvError, reserved: int) -> None:
+    def _wait_for_memory_or_cancel(self, watcher: Watcher, error: KvError, reserved: int) -> None:
         """Make the watcher wait for response memory, or cancel it if its next revision could never fit."""
         if error == RESPONSE_MEMORY_FULL:
             needed = reserved + 2 * self.limits.response_bytes_max
@@ -437,7 +447,7 @@ class WatchStream:
         return queued + self._outbox_bytes > self.hub.limits.stream_bytes_max
 
     @property
-    def takes_more(self) -> bool:
+    def has_room_to_catch_up(self) -> bool:
         """Whether the queue has drained enough for the stream's unsynced watchers to catch up."""
         if self in self.hub.starved or self.is_over_budget:
             return False
@@ -493,7 +503,7 @@ class WatchStream:
             return DUPLICATE_ID
         if len(self.watchers) >= self.hub.limits.watches_per_stream_max:
             return TOO_MANY
-        needed_bytes = self.hub.watcher_bytes + _footprint(request.key, request.range_end)
+        needed_bytes = self.hub.watcher_bytes + _watcher_memory(request.key, request.range_end)
         is_full = needed_bytes > self.hub.store.responses.limit // 2
         return NO_MEMORY if is_full else None
 
@@ -528,7 +538,7 @@ class WatchStream:
         Also stay silent if a watcher starts at a future revision, because the client would mistake the reported
         revision for that watcher's position (etcd#20221).
         """
-        if not self.unsynced_count and not any(watcher.is_ahead for watcher in self.watchers.values()):
+        if not self.unsynced_count and not any(watcher.starts_in_future for watcher in self.watchers.values()):
             # The watch id -1 addresses all watchers of the stream.
             self._sink.send([self.hub.header(self.hub.revision) + wire.INVALID_ID])
 
@@ -537,7 +547,7 @@ class WatchStream:
         header = self.hub.header(self.hub.revision)
         messages = []
         for watcher in self.watchers.values():
-            if watcher.progress_notify and watcher.is_at_present and not watcher.had_events:
+            if watcher.progress_notify and watcher.may_report_progress and not watcher.had_events:
                 messages.append(header + watcher.id_field)
             watcher.had_events = False
         if messages:
@@ -547,7 +557,7 @@ class WatchStream:
         """Send progress to opted-in watchers after a compaction, so that they never resume from pruned revisions."""
         header = self.hub.header(self.hub.revision)
         for watcher in self.watchers.values():
-            if watcher.compaction_progress and watcher.is_at_present and not self.is_over_budget:
+            if watcher.compaction_progress and watcher.may_report_progress and not self.is_over_budget:
                 self.queue(watcher, [header])
         self.flush()
 
