@@ -48,10 +48,10 @@ MODULES: Final = {
     "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger proposal reads",
     "kvstore/services": "calls keep_alive kv lease put_many writes",
     "kvstore/services/tasks": "attempt_encoder checks completions old_levels service workers",
-    "kvstore/rpc/http2": "connection frames headers hpack outbox",
+    "kvstore/rpc/http2": "connection flood_limit frames headers hpack outbox",
     "kvstore/rpc/wire": "deadlines framing metadata session",
-    "kvstore/rpc/server": "fast_path request_parsing session",
-    "kvstore/rpc/client": "nghttp2 sending session stream",
+    "kvstore/rpc/server": "fast_path ping_limit request_parsing session",
+    "kvstore/rpc/client": "nghttp2 probe sending session stream",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 # Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.
@@ -63,8 +63,8 @@ PUBLIC_FILES: Final = (
 # Limits that tests lower to reach rare paths. They lose their `Final`, or the compiler would inline their values.
 VARIABLE_LIMITS: Final = (
     *("BIG_DELETE", "COUNTS_MAX", "DUE_BYTES_MAX", "ENTRY_REQUESTS_MAX", "EXPIRED_KEYS_MAX", "FILE_BYTES"),
-    *("FILE_KEYS_MIN", "FORWARDED_REQUESTS_MAX", "GROUP_BYTES", "LOOKED_MAX", "MEMORY_WAIT_SECONDS", "PROBE_SECONDS"),
-    *("RUNNING_MAX", "SHARE", "SLOW_SECONDS", "SMALL_ROWS", "SPILL_BYTES", "STARTS_MAX"),
+    *("FILE_KEYS_MIN", "FORWARDED_REQUESTS_MAX", "GROUP_BYTES", "LOOKED_MAX", "MEMORY_WAIT_SECONDS"),
+    *("PING_ACK_DELAY_SECONDS", "RUNNING_MAX", "SHARE", "SLOW_SECONDS", "SMALL_ROWS", "SPILL_BYTES", "STARTS_MAX"),
     *("TICK_SECONDS", "VERSIONS_MAX", "WAITING_BYTES_MAX", "WAITING_REQUESTS_MAX", "WAIT_SECONDS", "WINDOW", "_CHUNK"),
     *("BLOCK_MAX", "_ROWS_MAX", "_ROWS_MIN"),
 )

@@ -32,10 +32,10 @@ class AuthChanges:
         self.rows: dict[bytes, bytes | None] = {}
         self.tokens: list[TokenChange] = []
 
-    # These methods increment the auth revision, except `enable` and `end_tokens`, which change no permissions.
+    # These methods increment the auth revision, except `enable` and `revoke_tokens`, which change no permissions.
 
     def put_user(self, user: User) -> None:
-        self._replace_table(users=self._with_users([user]))
+        self._replace_table(users=self._write_users([user]))
 
     def delete_user(self, name: str) -> None:
         self.rows[user_row(name)] = None
@@ -45,11 +45,11 @@ class AuthChanges:
         self.rows[role_row(role.name.decode())] = role.SerializeToString(deterministic=True)
         self._replace_table(roles={**self.table.roles, role.name.decode(): role})
 
-    def delete_role(self, name: str, holders: list[User]) -> None:
-        """Delete a role. `holders` are the users who had it, with the role already removed."""
+    def delete_role(self, name: str, grantees: list[User]) -> None:
+        """Delete a role. `grantees` are the users who had it, with the role already removed."""
         self.rows[role_row(name)] = None
         roles = {other: role for other, role in self.table.roles.items() if other != name}
-        self._replace_table(users=self._with_users(holders), roles=roles)
+        self._replace_table(users=self._write_users(grantees), roles=roles)
 
     def set_workers_need_write(self, is_on: bool) -> None:
         self.rows[WORKERS_NEED_WRITE_ROW] = b"" if is_on else None  # the row's existence is the setting
@@ -62,11 +62,10 @@ class AuthChanges:
         self.tokens.append(TokenChange(user=None))
         self._replace_table(enabled=False)
 
-    def end_tokens(self, user: str) -> None:
-        """Revoke all of the user's tokens."""
+    def revoke_tokens(self, user: str) -> None:
         self.tokens.append(TokenChange(user))
 
-    def _with_users(self, users: list[User]) -> Mapping[str, User]:
+    def _write_users(self, users: list[User]) -> Mapping[str, User]:
         """Write the rows of these users, and return all users with these replaced."""
         all_users = dict(self.table.users)
         for user in users:

@@ -47,7 +47,7 @@ class JwtTokens:
         self._sign_key, self._verification_keys = _parse_keys(options, self.files)
         self._cache: dict[str, _Verified] = {}  # by token
         if self._sign_key is not None:
-            self._try_keys()
+            self._check_key_pair()
 
     def __repr__(self) -> str:
         return f"JwtTokens({self._method})"
@@ -100,7 +100,7 @@ class JwtTokens:
                 return json.loads(_JWS.decode(token, key, algorithms=[self._method]))
         return None
 
-    def _try_keys(self) -> None:
+    def _check_key_pair(self) -> None:
         """Sign and verify a token, so that wrong keys are detected at startup and not at the first login."""
         try:
             token = self.issue(Identity(user="x", revision=1), now=0.0)

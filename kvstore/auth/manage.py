@@ -50,7 +50,7 @@ def user_add(changes: AuthChanges, request: pb.AuthUserAddRequest) -> KvError | 
         return errors.USER_EXISTS
 
     no_password = request.options.no_password
-    password = b"" if no_password else _password(request.hashedPassword)
+    password = b"" if no_password else _decode_password_hash(request.hashedPassword)
     if password is None:
         return errors.NO_PASSWORD_USER
     options = UserAddOptions(no_password=no_password)
@@ -64,7 +64,7 @@ def user_delete(changes: AuthChanges, request: pb.AuthUserDeleteRequest) -> KvEr
     if request.name not in changes.table.users:
         return errors.USER_NOT_FOUND
     changes.delete_user(request.name)
-    changes.end_tokens(request.name)
+    changes.revoke_tokens(request.name)
     return None
 
 
@@ -72,11 +72,11 @@ def user_change_password(changes: AuthChanges, request: pb.AuthUserChangePasswor
     user = changes.table.users.get(request.name)
     if user is None:
         return errors.USER_NOT_FOUND
-    password = b"" if user.options.no_password else _password(request.hashedPassword)
+    password = b"" if user.options.no_password else _decode_password_hash(request.hashedPassword)
     if password is None:
         return errors.NO_PASSWORD_USER
     changes.put_user(User(name=user.name, password=password, roles=user.roles, options=user.options))
-    changes.end_tokens(request.name)
+    changes.revoke_tokens(request.name)
     return None
 
 
@@ -125,8 +125,8 @@ def role_delete(changes: AuthChanges, request: pb.AuthRoleDeleteRequest) -> KvEr
     if request.role not in table.roles:
         return errors.ROLE_NOT_FOUND
 
-    holders = [user for user in table.users.values() if request.role in user.roles]
-    changes.delete_role(request.role, [_without_role(user, request.role) for user in holders])
+    grantees = [user for user in table.users.values() if request.role in user.roles]
+    changes.delete_role(request.role, [_without_role(user, request.role) for user in grantees])
     return None
 
 
@@ -179,7 +179,7 @@ def _without_role(user: User, role: str) -> User:
     return _with_roles(user, [other for other in user.roles if other != role])
 
 
-def _password(hashed: str) -> bytes | None:
+def _decode_password_hash(hashed: str) -> bytes | None:
     """Decode a bcrypt hash from base64, which etcd's log uses too. Return None if the base64 is malformed."""
     try:
         return b64decode(hashed, validate=True)

@@ -83,24 +83,24 @@ class SimpleTokens:
 
     def user_of(self, random_part: str, now: float, log_time: int) -> str | None:
         """Return the token's user and restart its TTL, or return None if the token is not valid."""
-        token = self._use(digest(random_part), now, log_time)
+        token = self._renew_if_valid(digest(random_part), now, log_time)
         return None if token is None else token.who.user
 
-    def remember(self, text: str, random_part: str) -> None:
+    def remember(self, whole_token: str, random_part: str) -> None:
         """Keep the digest of a valid token for `recall`, since parsing and hashing it cost as much as a read."""
         if len(self.remembered) > 2 * len(self._tokens):  # most entries are of tokens that no longer exist
             self.remembered.clear()
-        self.remembered[text] = digest(random_part)
+        self.remembered[whole_token] = digest(random_part)
 
-    def recall(self, text: str, now: float, log_time: int, revision: int) -> Identity | None:
+    def recall(self, whole_token: str, now: float, log_time: int, revision: int) -> Identity | None:
         """Return the identity of a remembered token at the auth revision `revision`, and restart the token's TTL.
 
-        `text` is the whole token. Returns None if the token is not remembered or no longer valid.
+        Returns None if the token is not remembered or no longer valid.
         """
-        token_digest = self.remembered.get(text)
+        token_digest = self.remembered.get(whole_token)
         if token_digest is None:
             return None
-        token = self._use(token_digest, now, log_time)
+        token = self._renew_if_valid(token_digest, now, log_time)
         if token is None:
             return None
 
@@ -108,7 +108,7 @@ class SimpleTokens:
             token.who = Identity(token.who.user, revision)
         return token.who
 
-    def _use(self, token_digest: bytes, now: float, log_time: int) -> _Token | None:
+    def _renew_if_valid(self, token_digest: bytes, now: float, log_time: int) -> _Token | None:
         """Return the token with this digest and restart its TTL. An expired token is removed."""
         token = self._tokens.pop(token_digest, None)
         if token is None:

@@ -6,6 +6,9 @@ probe begins --timeout--> asks helpers --interval--> no ack: suspects it -------
 
 The protocol is SWIM with the Lifeguard extensions. A helper is a member that is asked to ping the target on our behalf.
 An incarnation is a version number that only the member itself raises, to refute a suspicion.
+
+The health score estimates how likely this member is itself the slow one. It rises with missed acks, and stretches the
+probe's timeout and interval: at a score of 2, both are three times as long.
 """
 
 from collections.abc import Callable, Iterable
@@ -49,7 +52,7 @@ class _IndirectPing:
 
     requester: int
     number: int  # the number of the requester's probe
-    until: float  # deadline for the ack; after that, the requester gets a NACK
+    deadline: float  # deadline for the ack; after that, the requester gets a NACK
 
 
 @final
@@ -78,8 +81,8 @@ class Gossip:
         self._indirect_pings: dict[int, _IndirectPing] = {}  # keyed by the number of the ping that this member sent
         self._number = 0  # the number of the last ping that this member has sent
         # The first probe is delayed at random, so that members that start together do not probe at the same time.
-        self._next_probe = now + self.config.probe_interval * below(1000) / 1000
-        self._next_spread = now
+        self._next_probe_at = now + self.config.probe_interval * below(1000) / 1000
+        self._next_spread_at = now
 
     def set_members(self, now: float, members: Iterable[int]) -> None:
         """Set the members of the cluster. Messages from any other sender are ignored."""
@@ -109,19 +112,19 @@ class Gossip:
         probe = self._probe
         if probe is not None and not probe.answered and not probe.helpers:
             self._ask_helpers(now, probe, messages)
-        if now >= self._next_probe:
+        if now >= self._next_probe_at:
             self._finish_probe(now)
             self._begin_probe(now, messages)
 
-        if self._broadcasts and now >= self._next_spread:
-            self._next_spread = now + self.config.spread_interval
+        if self._broadcasts and now >= self._next_spread_at:
+            self._next_spread_at = now + self.config.spread_interval
             for member in self._choose(self.config.spread_members, self._is_reachable):
                 if self._broadcasts:  # the previous message may have used up the updates
                     messages.append(self._build_message(member, Kind.NEWS))
         return messages
 
     def _begin_probe(self, now: float, messages: list[Message]) -> None:
-        self._next_probe = now + self.config.probe_interval * (1 + self.health_score)
+        self._next_probe_at = now + self.config.probe_interval * (1 + self.health_score)
         self._probe = None
         while self.records:
             if not self._probe_order:
@@ -155,7 +158,8 @@ class Gossip:
         if probe.answered:
             self._change_health_score(-1)
         elif record.state is not State.DEAD:
-            # A helper that sent no NACK suggests that the fault is local, so add one penalty point for each.
+            # A helper that cannot reach the target either sends a NACK. If three helpers were asked and one NACK has
+            # come, two more members seem unreachable. The fault is then probably local, and the score rises by two.
             penalty = probe.helpers - probe.nacks if probe.helpers else 1
             self._change_health_score(penalty)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
@@ -169,7 +173,7 @@ class Gossip:
             self._merge(now, Update(member, State.DEAD, self.records[member].incarnation, self.own))
 
     def _expire_indirect_pings(self, now: float) -> list[Message]:
-        expired = [number for number, indirect in self._indirect_pings.items() if now >= indirect.until]
+        expired = [number for number, indirect in self._indirect_pings.items() if now >= indirect.deadline]
         messages = []
         for number in expired:
             messages += self._finish_indirect_ping(number, Kind.NACK)
@@ -199,7 +203,7 @@ class Gossip:
         if kind is Kind.PING:
             return [self._build_message(sender, Kind.ACK, number)]
         if kind is Kind.ASK:
-            return self._ping_for(now, message)
+            return self._ping_as_helper(now, message)
         if kind is Kind.ACK and number in self._indirect_pings:
             return self._finish_indirect_ping(number, Kind.ACK)
         if probe is not None and number == probe.number:
@@ -209,14 +213,14 @@ class Gossip:
                 probe.nacks += 1
         return []
 
-    def _ping_for(self, now: float, message: Message) -> list[Message]:
+    def _ping_as_helper(self, now: float, message: Message) -> list[Message]:
         """Act as a helper: ping the member that an ASK names."""
         if message.about not in self.records:
             return [self._build_message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
         # The timeout is short, so that the NACK reaches the requester before the requester's probe ends.
-        until = now + 0.6 * self.config.probe_timeout
-        self._indirect_pings[number] = _IndirectPing(message.sender, message.number, until)
+        deadline = now + 0.6 * self.config.probe_timeout
+        self._indirect_pings[number] = _IndirectPing(message.sender, message.number, deadline)
         return [self._build_message(message.about, Kind.PING, number)]
 
     def _build_message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
@@ -248,7 +252,7 @@ class Gossip:
         # Within one incarnation, only a worse state is news: ALIVE < SUSPECT < DEAD.
         if incarnation == record.incarnation and state <= record.state:
             if state is State.SUSPECT and record.state is State.SUSPECT:
-                self._confirm(update)
+                self._confirm_suspicion(update)
             return
 
         old_state = record.state
@@ -270,7 +274,7 @@ class Gossip:
         if state is not old_state and self.on_change is not None:
             self.on_change(member, old_state, state)
 
-    def _confirm(self, update: Update) -> None:
+    def _confirm_suspicion(self, update: Update) -> None:
         """Shorten a suspicion that one more member shares, and pass that on."""
         suspicion = self._suspicions[update.member]
         accusers = suspicion.accusers
@@ -287,8 +291,8 @@ class Gossip:
     def _is_reachable(self, member: int) -> bool:
         return self.records[member].state is not State.DEAD
 
-    def _choose(self, count: int, fits: Callable[[int], bool]) -> list[int]:
-        """Return up to `count` distinct random members that satisfy `fits`."""
+    def _choose(self, count: int, is_eligible: Callable[[int], bool]) -> list[int]:
+        """Return up to `count` distinct random members that satisfy `is_eligible`."""
         chosen: list[int] = []
         candidates = self._others
         # A Fisher-Yates shuffle that stops as soon as it has enough members.
@@ -297,7 +301,7 @@ class Gossip:
                 break
             other = position + self._random_below(len(candidates) - position)
             candidates[position], candidates[other] = candidates[other], candidates[position]
-            if fits(candidates[position]):
+            if is_eligible(candidates[position]):
                 chosen.append(candidates[position])
         return chosen
 

@@ -75,7 +75,7 @@ class JsonCalls:
         is_first = True
         try:
             while True:
-                chunk = await next_chunk(chunks, self._uploads, documents.held_bytes, documents.discard)
+                chunk = await next_chunk(chunks, self._uploads, documents.buffered_bytes, documents.discard)
                 if chunk is None:
                     break
                 for document in documents.feed(chunk):

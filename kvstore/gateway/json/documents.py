@@ -39,7 +39,7 @@ class Documents:
         return documents
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         return len(self._buffer)
 
     def discard(self) -> None:

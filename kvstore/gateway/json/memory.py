@@ -19,7 +19,7 @@ from kvstore.mvcc.slices import in_thread
 from kvstore.rpc.server.http1.writing import PIECE_BYTES
 
 _COPIES: Final = 6  # peak memory as a multiple of response size: parsed message, base64, JSON text and bytes
-_ITEM_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
+_ELEMENT_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
 # Conversions run one at a time, so one that needs at most 1/8 of the budget can skip reserving memory.
 _UNRESERVED_FRACTION: Final = 8
 
@@ -46,11 +46,12 @@ class Converter:
 
         reservation = Reservation(self._budget)
         try:
-            if not envelope:  # unary response; a stream has already reserved memory for its message
+            is_unary_response = not envelope
+            if is_unary_response:  # a stream has already reserved memory for its message
                 reservation.add(len(encoded))
             async with self._conversion_lock:
-                message, items = await in_thread(partial(_parse_and_count, kind, encoded))
-                size = _COPIES * len(encoded) + _ITEM_BYTES * items
+                message, elements = await in_thread(partial(_parse_and_count, kind, encoded))
+                size = _COPIES * len(encoded) + _ELEMENT_BYTES * elements
                 if size > self._budget.limit // _UNRESERVED_FRACTION:
                     reservation.add(size)
                 return await in_thread(partial(json_of, message, envelope))
@@ -62,19 +63,19 @@ class Converter:
 
 def _parse_and_count(kind: type[Message], encoded: bytes) -> tuple[Message, int]:
     message = kind.FromString(encoded)
-    return message, _count_items(message)
+    return message, _count_elements(message)
 
 
-def _count_items(message: Message) -> int:
+def _count_elements(message: Message) -> int:
     """Count the elements of repeated fields, including those in the responses of a txn."""
     count = 0
     for field, value in message.ListFields():
         if isinstance(value, Message):
-            count += _count_items(value)
+            count += _count_elements(value)
         elif not isinstance(value, bytes | str | int | float):  # a repeated field
             count += len(value)
             if field.name == "responses":
-                count += sum(map(_count_items, value))
+                count += sum(map(_count_elements, value))
     return count
 
 
@@ -121,13 +122,13 @@ async def _send_in_pieces(send: Send, message: dict[str, Any]) -> None:
 
 
 async def next_chunk(
-    chunks: AsyncIterator[bytes], budget: ResponseBudget, held_bytes: int, discard: Callable[[], None]
+    chunks: AsyncIterator[bytes], budget: ResponseBudget, buffered_bytes: int, discard: Callable[[], None]
 ) -> bytes | None:
-    """Return the next chunk, or None at the end. While waiting, count `held_bytes` against the budget.
+    """Return the next chunk, or None at the end. While waiting, count `buffered_bytes` against the budget.
 
     If other uploads need that memory, call `discard` and raise KvError.
     """
-    if not held_bytes:
+    if not buffered_bytes:
         return await anext(chunks, None)
 
     with suppress(TimeoutError):
@@ -139,9 +140,10 @@ async def next_chunk(
 
             upload = Backlog(budget, abort)
             try:
-                upload.hold(held_bytes)
+                upload.hold(buffered_bytes)
                 chunk = await anext(chunks, None)
-                if upload.size:  # 0 means that the budget dropped the upload just as this chunk arrived
+                was_dropped = upload.size == 0  # the budget may drop the upload just as a chunk arrives
+                if not was_dropped:
                     return chunk
             finally:
                 upload.close()

@@ -74,9 +74,9 @@ class Call(Generic[S]):
         from kvstore.rpc.client.grpc_types import metadata_of
 
         stream = self._stream
-        while stream.head is None and stream.code is None:
-            await stream.head_waiter()
-        return metadata_of(stream.head)
+        while stream.response_headers is None and stream.code is None:
+            await stream.header_waiter()
+        return metadata_of(stream.response_headers)
 
     async def trailing_metadata(self) -> "grpc.aio.Metadata":
         from kvstore.rpc.client.grpc_types import metadata_of
@@ -127,7 +127,7 @@ class _Writing(Call[S]):
         super().__init__(stream)
         self._has_request_iterator = requests is not None
         if requests is not None and stream.code is None:
-            stream.poller = stream.method.loop.create_task(_send_all(stream, requests))
+            stream.sender_task = stream.method.loop.create_task(_send_all(stream, requests))
 
     async def write(self, request: Any) -> None:
         self._check_no_iterator()
@@ -147,7 +147,7 @@ class _Writing(Call[S]):
         """Whether the stream is open and has room, so that `write_nowait` can be called."""
         stream = self._stream
         session = stream.session
-        if session is None or stream.is_over or stream.is_half_closed:
+        if session is None or stream.is_transfer_done or stream.is_half_closed:
             return False
         return not session.is_full(stream.stream_id)
 
@@ -155,7 +155,7 @@ class _Writing(Call[S]):
         """Write a message to the socket synchronously, so that no task is needed. grpc.aio has no such method."""
         stream = self._stream
         session = stream.session
-        body = stream.framed(request)
+        body = stream.frame_or_fail(request)
         if session is None or body is None:
             return
         if session.send(stream.stream_id, body):
@@ -180,13 +180,13 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
             for request in requests:
                 await stream.write(request)
     except (Exception, asyncio.CancelledError) as error:
-        stream.poller = None  # so that finishing the stream does not cancel this task
-        if not stream.is_over:
+        stream.sender_task = None  # so that finishing the stream does not cancel this task
+        if not stream.is_transfer_done:
             if isinstance(error, Exception):  # Do not log a cancellation, which is normal when a program exits.
                 log.debug("request iterator failed", method=stream.method.path, exc_info=True)
             stream.cancel()
     else:
-        stream.poller = None
+        stream.sender_task = None
         stream.half_close()
 
 
@@ -272,7 +272,7 @@ class _Reading(Call[ResponseStream]):
         log.exception("response deserializer failed", method=stream.method.path)
         text = "Exception deserializing response!"
         if stream.code is None:
-            stream.abandon(Code.INTERNAL, text)
+            stream.reset_and_end(Code.INTERNAL, text)
         else:
             # Taking the last message has already finished the call, so its status is overwritten.
             stream.code = Code.INTERNAL

@@ -95,7 +95,7 @@ class UnaryRequest(_MultiCallable):
         compression: "grpc.Compression | None" = None,
     ) -> Any:
         stream = self._new_stream(timeout, metadata, credentials, wait_for_ready, compression)
-        stream.body = stream.framed(request)
+        stream.body = stream.frame_or_fail(request)
         if stream.body is not None:  # otherwise the serializer has raised, and the call has already failed
             stream.start()
         return self._call_type(stream)
@@ -117,7 +117,7 @@ class UnaryUnary(UnaryRequest):
         timeout = float(timeout)  # the compiled Stream class refuses other number types
         wait_for_ready = False
         stream = UnaryResponse(self._method, timeout, extra_headers, wait_for_ready, IDENTITY)
-        stream.start_waking(request, timeout, float(wake_seconds))
+        stream.start_with_wakeup(request, timeout, float(wake_seconds))
         return stream
 
     @staticmethod

@@ -9,9 +9,12 @@
 Calls wait for the first attempt. In TRANSIENT_FAILURE they fail immediately with the error of the last attempt, unless
 they were made with `wait_for_ready`. A draining connection stays open until its last call finishes.
 
-A connection that does not respond is replaced only if a new one does. So a server that is merely busy loses no calls.
+The state describes only the main connection. Three tasks open connections, each for its own reason:
 
-Calls beyond the server's limit of streams overflow to extra connections, which have no part in the state.
+    _connect_main      There is no main connection. Only a failure of this task fails calls and causes a backoff.
+    _replace_main      The main connection does not respond. It is replaced only if a new one does, so a server that is
+                       merely busy loses no calls.
+    _connect_extra     All connections have reached the server's limit of streams, so calls overflow to a further one.
 """
 
 import asyncio
@@ -50,7 +53,7 @@ TIMEOUT_FACTOR_MAX: Final = 4
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
 GRACE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
-GROW_RETRY_SECONDS: Final = 1.0  # the pause after an extra connection has failed
+EXTRA_RETRY_SECONDS: Final = 1.0  # the pause after an extra connection has failed
 _FAILURES_MAX: Final = 100  # the count stops here, so that the exponential backoff cannot overflow
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 _USE_TLS_HINT: Final = "; if the port serves TLS, use https:// or kvstores://"
@@ -82,23 +85,25 @@ class Connector:
         self._flusher = Flusher(self._loop)
         self._deadlines = Deadlines(self._loop)
         self._keepalive_seconds = options.keepalive_time_ms / 1000
-        self._waiting: dict[Stream, None] = {}  # calls without a connection, in the order of their arrival
+        self._waiting_calls: dict[Stream, None] = {}  # calls without a connection, in the order of their arrival
         self._address = host_port(target)
         self._authority = "localhost" if is_unix(self._address) else self._address  # as gRPC's clients do
         self._tls = tls_for(target, options.tls)
         self._live_tls: LiveTls | None = None  # loaded at the first connection attempt
         self._reload_timer: asyncio.TimerHandle | None = None
-        self._session: ClientSession | None = None  # the session that accepts new calls
-        self._sessions: set[ClientSession] = set()  # all sessions, including draining ones
+        self._session: ClientSession | None = None  # the main connection
+        self._sessions: set[ClientSession] = set()  # all sessions, including extra and draining ones
         self._watchers: list[asyncio.Future[None]] = []  # futures that wait for a change of state
-        self._dialing: asyncio.Task[None] | None = None  # opens the main connection
-        self._retry: asyncio.TimerHandle | None = None  # starts the next attempt after the backoff
+
+        self._connect_task: asyncio.Task[None] | None = None  # runs `_connect_main`
+        self._replace_task: asyncio.Task[None] | None = None  # runs `_replace_main`
+        self._extra_task: asyncio.Task[None] | None = None  # runs `_connect_extra`
+        self._no_extra_before = 0.0
+
+        self._retry_timer: asyncio.TimerHandle | None = None  # starts the next attempt after the backoff
         self._failures = 0  # consecutive failed attempts
-        self._skipped_addresses = 0  # how many of the host's addresses to try last, since they may not respond
-        self._replacing: asyncio.Task[None] | None = None  # tries to replace an unresponsive connection
-        self._growing: asyncio.Task[None] | None = None  # opens an extra connection
-        self._grow_at = 0.0  # no extra connection is opened before this time
         self._failure_reason = ""  # why the last attempt failed
+        self._skipped_addresses = 0  # how many of the host's addresses to try last, since they may not respond
 
     # For calls
 
@@ -108,15 +113,15 @@ class Connector:
         head = self._request_head(path)
         return Method(
             path=path,
-            head=head,
-            head_bytes=size_of(head),
+            fixed_headers=head,
+            fixed_header_bytes=size_of(head),
             serialize=serialize,
             deserialize=deserialize,
             receive_bytes_max=self._options.receive_bytes_max,
             loop=self._loop,
             deadlines=self._deadlines,
-            connect=self._start,
-            waiting=self._waiting,
+            start_call=self._start_call,
+            waiting=self._waiting_calls,
         )
 
     def _request_head(self, path: str) -> Headers:
@@ -135,7 +140,7 @@ class Connector:
             (b"grpc-accept-encoding", ACCEPTED),
         ]
 
-    def _start(self, stream: Stream) -> None:
+    def _start_call(self, stream: Stream) -> None:
         """Start a call on a connection. Without one, queue the call and connect, or fail it if it may not wait."""
         session = self._session
         if session is not None:
@@ -145,14 +150,14 @@ class Connector:
                 return
             session.drain()  # the session is closing, or has run out of stream IDs
 
-        if self.state is State.TRANSIENT_FAILURE and stream.is_refused_while_failing:
+        if self.state is State.TRANSIENT_FAILURE and stream.fails_fast:
             stream.end(Code.UNAVAILABLE, self._failure_reason)
             return
         if self.state is State.SHUTDOWN:
             stream.end(Code.CANCELLED, "Channel closed!")
             return
         stream.has_waited = True
-        self._waiting[stream] = None
+        self._waiting_calls[stream] = None
         self.connect()
 
     def _try_overflow(self, stream: Stream) -> bool:
@@ -162,16 +167,18 @@ class Connector:
             if has_room and session.open(stream):
                 return True
 
-        may_grow = len(self._sessions) < self._options.connections_max and self._loop.time() >= self._grow_at
-        if not may_grow or self.state is State.SHUTDOWN:
+        may_add_connection = (
+            len(self._sessions) < self._options.connections_max and self._loop.time() >= self._no_extra_before
+        )
+        if not may_add_connection or self.state is State.SHUTDOWN:
             return False
         stream.has_waited = True
-        self._waiting[stream] = None
-        if self._growing is None:
-            self._growing = self._loop.create_task(self._grow())
+        self._waiting_calls[stream] = None
+        if self._extra_task is None:
+            self._extra_task = self._loop.create_task(self._connect_extra())
         return True
 
-    async def _grow(self) -> None:
+    async def _connect_extra(self) -> None:
         """Open an extra connection for the calls that have overflowed."""
         session: ClientSession | None = None
         try:
@@ -182,17 +189,16 @@ class Connector:
                 if not session.is_draining:
                     self._sessions.add(session)
         finally:
-            self._growing = None
+            self._extra_task = None
             if session is not None and session not in self._sessions:
                 session.abort("the connection is not needed")
 
         if session not in self._sessions:
-            self._grow_at = self._loop.time() + GROW_RETRY_SECONDS
-        self._start_waiting()
+            self._no_extra_before = self._loop.time() + EXTRA_RETRY_SECONDS
+        self._start_waiting_calls()
 
     def _unfinished_streams(self) -> list[Stream]:
-        """Return all unfinished streams."""
-        streams = list(self._waiting)
+        streams = list(self._waiting_calls)
         for session in self._sessions:
             streams.extend(session.streams.values())
         return streams
@@ -203,7 +209,7 @@ class Connector:
         """Start connecting, unless a connection or an attempt already exists."""
         if self.state is State.IDLE:
             self._set_state(State.CONNECTING)
-            self._dial()
+            self._start_attempt()
 
     def open_direct(self, path: str) -> DirectConnection | None:
         session = self._session
@@ -230,10 +236,10 @@ class Connector:
             stream.cancel()
 
         self._session = None
-        for timer in (self._retry, self._reload_timer):
+        for timer in (self._retry_timer, self._reload_timer):
             if timer is not None:
                 timer.cancel()
-        for task in (self._dialing, self._replacing, self._growing):
+        for task in (self._connect_task, self._replace_task, self._extra_task):
             if task is not None:
                 task.cancel()
         for session in list(self._sessions):
@@ -252,7 +258,7 @@ class Connector:
         if session is self._session:
             self._session = None
             self._set_state(State.IDLE)
-            if self._waiting or session.is_worn_out:  # reconnect now, so that the next call need not wait
+            if self._waiting_calls or session.has_leaked_window:  # reconnect now, so that the next call need not wait
                 self.connect()
 
     def _set_state(self, state: State) -> None:
@@ -265,11 +271,11 @@ class Connector:
             if not watcher.done():
                 watcher.set_result(None)
 
-    def _dial(self) -> None:
-        self._retry = None
-        self._dialing = self._loop.create_task(self._attempt())
+    def _start_attempt(self) -> None:
+        self._retry_timer = None
+        self._connect_task = self._loop.create_task(self._connect_main())
 
-    async def _attempt(self) -> None:
+    async def _connect_main(self) -> None:
         began = self._loop.time()
         session: ClientSession | None = None
         factor = min(2**self._failures, TIMEOUT_FACTOR_MAX)
@@ -278,23 +284,23 @@ class Connector:
                 session = await self._open_session()
                 await session.ready
         except Exception as error:  # any error must be reported to the waiting calls
-            self._failed(began, error, session)
+            self._on_attempt_failed(began, error, session)
             return
         except asyncio.CancelledError:
             if session is not None:
                 session.abort("Channel closed!")
             raise
         finally:
-            self._dialing = None
-        self._adopt(session)
+            self._connect_task = None
+        self._make_main(session)
 
     def _on_unresponsive(self, old: ClientSession) -> None:
         if old is not self._session:
             old.drain()  # no more calls may overflow to it
-        elif self._replacing is None:
-            self._replacing = self._loop.create_task(self._replace(old))
+        elif self._replace_task is None:
+            self._replace_task = self._loop.create_task(self._replace_main(old))
 
-    async def _replace(self, old: ClientSession) -> None:
+    async def _replace_main(self, old: ClientSession) -> None:
         """Open a second connection, and switch to it if it responds while `old` still does not."""
         new: ClientSession | None = None
         self._skipped_addresses += 1
@@ -305,21 +311,21 @@ class Connector:
                     await new.ready
                 await asyncio.sleep(GRACE_SECONDS)
                 if old is self._session and old.is_unresponsive and not new.is_draining:
-                    self._adopt(new)
+                    self._make_main(new)
                     old.abort("the connection does not respond, and a new one works")
         finally:
-            self._replacing = None
+            self._replace_task = None
             if new is not None and new not in self._sessions:
                 new.abort("the connection is not needed")
 
     async def _open_session(self) -> ClientSession:
         """Open a connection, and return its session without waiting for the server's settings."""
-        live = None
+        live_tls = None
         tls_options: dict[str, Any] = {}
         if self._tls is not None:
-            live = self._load_tls(self._tls)
+            live_tls = self._load_tls(self._tls)
             tls_options = {
-                "ssl": live.context.current,
+                "ssl": live_tls.context.current,
                 "server_hostname": self._tls.server_name or host_of(self._address),
                 "ssl_shutdown_timeout": TLS_END_SECONDS,
             }
@@ -327,8 +333,9 @@ class Connector:
         sessions: list[ClientSession] = []  # receives the session that the event loop creates
 
         def make_session() -> ClientSession:
-            session = ClientSession(self._flusher, self._options, self._keepalive_seconds, self._on_retired)
-            session.on_unresponsive = self._on_unresponsive
+            session = ClientSession(
+                self._flusher, self._options, self._keepalive_seconds, self._on_retired, self._on_unresponsive
+            )
             sessions.append(session)
             return session
 
@@ -341,11 +348,11 @@ class Connector:
             raise
 
         session = sessions[-1]
-        if live is not None:
-            self._admit_server(session, live)
+        if live_tls is not None:
+            self._admit_server(session, live_tls)
         return session
 
-    def _admit_server(self, session: ClientSession, live: LiveTls) -> None:
+    def _admit_server(self, session: ClientSession, live_tls: LiveTls) -> None:
         """Check the result of the TLS handshake, and watch the server's certificate. Raises ConnectionError."""
         assert session.transport is not None
         ssl_object = cast(ssl.SSLObject, session.transport.get_extra_info("ssl_object"))
@@ -353,14 +360,14 @@ class Connector:
             session.abort("no HTTP/2")
             raise ConnectionError("the server did not negotiate HTTP/2 (ALPN h2)")
 
-        refusal = live.admission.refusal(session.transport)
+        refusal = live_tls.admission.refusal(session.transport)
         if refusal:
             session.abort(refusal)
             raise ConnectionError(f"refused the server: {refusal}")
 
-        live.admission.watch(session.transport)
+        live_tls.admission.watch(session.transport)
         if self._reload_timer is None:
-            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload_tls, live)
+            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload_tls, live_tls)
 
     def _load_tls(self, tls: ChannelTls) -> LiveTls:
         """Read the TLS files for a connection attempt. If they have become unusable, keep the last good ones."""
@@ -376,60 +383,64 @@ class Connector:
                 self._live_tls.load()  # reload even if no file has changed, since the system's CAs may have changed
         return self._live_tls
 
-    def _reload_tls(self, live: LiveTls) -> None:
+    def _reload_tls(self, live_tls: LiveTls) -> None:
         """Periodically reload changed TLS files, and close the connections if the server is no longer trusted."""
         self._reload_timer = None
-        if self._sessions or self._dialing is not None:
-            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload_tls, live)
+        if self._sessions or self._connect_task is not None:
+            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload_tls, live_tls)
         with suppress(OSError, ValueError):
-            live.load_if_changed()
+            live_tls.load_if_changed()
 
-    def _adopt(self, session: ClientSession) -> None:
+    def _make_main(self, session: ClientSession) -> None:
         """Make a new session the main one and start the waiting calls, unless the server has already closed it."""
         if session.is_closed or session.is_draining:
-            self._failed(self._loop.time(), ConnectionError("the server closed the connection immediately"), session)
+            self._on_attempt_failed(
+                self._loop.time(), ConnectionError("the server closed the connection immediately"), session
+            )
             return
         self._failures = 0
         self._sessions.add(session)
         self._session = session
         self._set_state(State.READY)
-        self._start_waiting()
+        self._start_waiting_calls()
 
-    def _start_waiting(self) -> None:
-        waiting = list(self._waiting)
-        self._waiting.clear()
+    def _start_waiting_calls(self) -> None:
+        waiting = list(self._waiting_calls)
+        self._waiting_calls.clear()
         for stream in waiting:
-            self._start(stream)
+            self._start_call(stream)
             stream.wake()  # wakes the tasks that are waiting to write to the stream
 
-    def _failed(self, began: float, error: Exception, session: ClientSession | None) -> None:
+    def _on_attempt_failed(self, began: float, error: Exception, session: ClientSession | None) -> None:
         """Record the reason, schedule the next attempt, and fail the calls that may not wait for it."""
         if session is not None:
             session.abort(str(error))
-        self._failure_reason = (
-            f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_describe_failure(error)}"
-        )
-        was_disconnected = session is not None and not isinstance(error, TimeoutError)
-        if self._tls is None and was_disconnected:
-            self._failure_reason += _USE_TLS_HINT
-        elif self._tls is not None and isinstance(error, ConnectionResetError):
-            self._failure_reason += _USE_PLAIN_HINT
-
+        self._failure_reason = self._explain_failure(error, was_connected=session is not None)
         self._skipped_addresses += 1
-        options = self._options
-        backoff = min(
-            options.reconnect_backoff_ms_min / 1000 * BACKOFF_FACTOR**self._failures,
-            options.reconnect_backoff_ms_max / 1000,
-        )
+        self._retry_timer = self._loop.call_at(began + self._backoff_seconds(), self._start_attempt)
         self._failures = min(self._failures + 1, _FAILURES_MAX)
-        backoff *= random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
-        self._retry = self._loop.call_at(began + backoff, self._dial)
 
         self._set_state(State.TRANSIENT_FAILURE)
-        refused = [stream for stream in self._waiting if stream.is_refused_while_failing]
+        refused = [stream for stream in self._waiting_calls if stream.fails_fast]
         for stream in refused:
-            self._waiting.pop(stream, None)
+            self._waiting_calls.pop(stream, None)
             stream.end(Code.UNAVAILABLE, self._failure_reason)
+
+    def _backoff_seconds(self) -> float:
+        shortest = self._options.reconnect_backoff_ms_min / 1000
+        longest = self._options.reconnect_backoff_ms_max / 1000
+        backoff = min(shortest * BACKOFF_FACTOR**self._failures, longest)
+        return backoff * random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
+
+    def _explain_failure(self, error: Exception, *, was_connected: bool) -> str:
+        """Return gRPC's text for a failed attempt, with a hint if client and server may disagree about TLS."""
+        text = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_describe_failure(error)}"
+        was_disconnected = was_connected and not isinstance(error, TimeoutError)
+        if self._tls is None and was_disconnected:
+            return text + _USE_TLS_HINT
+        if self._tls is not None and isinstance(error, ConnectionResetError):
+            return text + _USE_PLAIN_HINT
+        return text
 
 
 def _describe_failure(error: Exception) -> str:

@@ -18,7 +18,7 @@ from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.client.stream import Method, encode_timeout
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata
-from kvstore.rpc.wire.framing import HEAD_BYTES, frame, head_of
+from kvstore.rpc.wire.framing import PREFIX_BYTES, frame, prefix_of
 
 READ_BYTES: Final = 64 * 1024
 _OK: Final = (b"grpc-status", b"0")
@@ -55,7 +55,7 @@ class DirectConnection:
         )
         self._socket: socket.socket | None = None  # the first call connects
         self._is_shut_down = False
-        session.on_retire = self.shut_down
+        session.shut_down_direct_connection = self.shut_down
 
     def shut_down(self) -> None:
         """Shut the connection down from any thread. Its descriptor stays open, since a call may be using it."""
@@ -74,7 +74,11 @@ class DirectConnection:
         if sock.gettimeout() != wait_seconds:
             sock.settimeout(wait_seconds)
 
-        head: Headers = [*self._method.head, (b"grpc-timeout", encode_timeout(timeout)), *metadata.encode(extra)]
+        head: Headers = [
+            *self._method.fixed_headers,
+            (b"grpc-timeout", encode_timeout(timeout)),
+            *metadata.encode(extra),
+        ]
         stream_id = nghttp2.NO_STREAM if self._is_shut_down else nghttp2.open_stream(self._connection, head)
         if stream_id == nghttp2.NO_STREAM or not nghttp2.message(self._connection, stream_id, frame(request)):
             raise ConnectionError("the connection takes no more calls")
@@ -85,8 +89,8 @@ class DirectConnection:
             raise ConnectionError(str(error)) from error
 
         # The body must be the gRPC prefix of one uncompressed message, followed by that message.
-        response = body[HEAD_BYTES:]
-        if body[:HEAD_BYTES] != head_of(response) or len(response) > self._method.receive_bytes_max:
+        response = body[PREFIX_BYTES:]
+        if body[:PREFIX_BYTES] != prefix_of(response) or len(response) > self._method.receive_bytes_max:
             raise ConnectionError("the response is not one plain message")
         return response
 

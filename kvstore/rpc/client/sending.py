@@ -30,28 +30,28 @@ class ClientSending(Session, Generic[S]):
         )
         self.streams: dict[int, S] = {}
         # Maps the ID of a stream whose send queue is full to the callback that wakes its writers.
-        self.blocked: dict[int, Callable[[], None]] = {}
-        self.outstanding = 0  # bytes received but not yet acknowledged
+        self.blocked_writers: dict[int, Callable[[], None]] = {}
+        self.unacknowledged_bytes = 0  # bytes received but not yet acknowledged
         self._has_reset = False  # whether any stream has been reset
-        self._started: set[int] = set()  # streaming calls that have sent a request, and so cannot be retried
+        self._has_sent_request: set[int] = set()  # streaming calls that have sent a request, and so cannot be retried
 
     def send(self, stream_id: int, body: bytes) -> bool:
         """Queue a request and schedule a write. Return False if the stream or the connection is closed."""
-        self._started.add(stream_id)
+        self._has_sent_request.add(stream_id)
         if not nghttp2.data(self.connection, stream_id, body):
             return False
-        self.touch()
+        self.schedule_flush()
         return True
 
     def has_sent(self, stream_id: int) -> bool:
-        return stream_id in self._started
+        return stream_id in self._has_sent_request
 
     def is_full(self, stream_id: int) -> bool:
         return not self.is_closed and self.connection.queued_body_size(stream_id) > QUEUED_BYTES_MAX
 
     def half_close(self, stream_id: int) -> None:
         nghttp2.end(self.connection, stream_id)
-        self.touch()
+        self.schedule_flush()
 
     def reset(self, stream_id: int, code: int) -> None:
         """Reset a stream. Data that still arrives on it is acknowledged immediately."""
@@ -60,15 +60,15 @@ class ClientSending(Session, Generic[S]):
         self._forget(stream_id)
         self._has_reset = True
         nghttp2.reset(self.connection, stream_id, code)
-        self.touch()
+        self.schedule_flush()
 
     def _forget(self, stream_id: int) -> None:
-        self.blocked.pop(stream_id, None)
-        self._started.discard(stream_id)
+        self.blocked_writers.pop(stream_id, None)
+        self._has_sent_request.discard(stream_id)
 
-    def give_back(self, size: int, stream_id: int) -> None:
+    def acknowledge(self, size: int, stream_id: int) -> None:
         """Acknowledge received bytes, so that the server may send more."""
-        self.outstanding -= size
+        self.unacknowledged_bytes -= size
         if not self.is_closed:
             nghttp2.acknowledge(self.connection, stream_id, size)
-            self.touch()
+            self.schedule_flush()

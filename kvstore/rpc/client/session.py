@@ -1,21 +1,21 @@
 """The receiving half of a client's HTTP/2 connection: dispatches the server's frames to streams.
 
-If every received byte has been acknowledged and the connection window is still small, the window has lost bytes through
-resets (see sending.py). The connection is then drained and replaced.
+A session retires when it stops accepting calls: it then drains, which lets its open calls finish, or is already closed.
+The connector opens a new session for later calls.
 
-A "probe" detects a dead connection sooner than keepalive does. If nothing arrives for `probe_ms` after a call has
-begun, the server is pinged. If the ping gets no response either, `on_unresponsive` lets the connector try a new
-connection.
+Besides a GOAWAY or a lost socket, a leak can retire a session. A stream that is reset in the middle of a frame may take
+bytes of the connection's receive window with it. The leak shows when every received byte has been acknowledged and the
+window is still small.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.rpc.client import nghttp2
-from kvstore.rpc.client.backlog import undelivered_bytes
 from kvstore.rpc.client.nghttp2 import (
     ConnectionClosed,
     DataReceived,
@@ -28,10 +28,19 @@ from kvstore.rpc.client.nghttp2 import (
     StreamClosed,
     TrailersReceived,
 )
+from kvstore.rpc.client.probe import Probe
 from kvstore.rpc.client.sending import ClientSending
-from kvstore.rpc.client.status import DEADLINE, NO_TRAILERS, Ending, of_head, of_reset, of_trailers
+from kvstore.rpc.client.status import (
+    DEADLINE,
+    NO_TRAILERS,
+    Status,
+    status_of_bad_headers,
+    status_of_reset,
+    status_of_trailers,
+)
 from kvstore.rpc.client.stream import OK, Stream
 from kvstore.rpc.options import ChannelOptions
+from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
 from kvstore.rpc.wire.metadata import size_of
 from kvstore.rpc.wire.session import Flusher
@@ -42,11 +51,6 @@ HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connecti
 WRITE_BYTES: Final = 256 * 1024  # maximum number of bytes taken from the Connection per write
 # libnghttp2 reports only complete frames, so a partial frame may use this much of the window without our knowledge.
 FRAME_BYTES: Final = 16 * 1024
-PROBE_BYTES_MAX: Final = 64 * 1024  # more bytes than these count as an upload
-PROBE: Final = b"kvstore?"  # the payload of a ping that tests an unresponsive connection
-# etcd and kvstore close a connection at the third ping in a row that comes sooner than this, with no data between.
-PING_SECONDS_MIN: Final = 5.5
-QUICK_PINGS_MAX: Final = 2
 
 
 @final
@@ -56,35 +60,34 @@ class ClientSession(ClientSending[Stream]):
         flusher: Flusher,
         options: ChannelOptions,
         keepalive_seconds: float,
-        retired: Callable[["ClientSession"], None],
+        on_retired: Callable[["ClientSession"], None],
+        on_unresponsive: Callable[["ClientSession"], None],
     ) -> None:
-        """`retired` is called when the session starts draining, and again when it is closed."""
+        """Create the session of a new connection.
+
+        on_retired: called when the session starts draining, and again when it is closed.
+        on_unresponsive: called repeatedly while the server responds neither to a call nor to a ping.
+        """
         super().__init__(flusher, options, keepalive_seconds)
         # Resolves when the server's settings arrive, or fails with OSError
         self.ready: asyncio.Future[None] = self._loop.create_future()
         self.is_draining = False  # the connection accepts no new calls
         self.streams_max = 2**31  # the server's limit of concurrent streams; libnghttp2 queues any more
-        self.is_worn_out = False  # stream resets have permanently shrunk the flow-control window (see sending.py)
+        self.has_leaked_window = False
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
-        self.on_retire: Callable[[], None] | None = None  # shuts down this session's direct connection (direct.py)
-        self.on_unresponsive: Callable[[ClientSession], None] | None = None  # called while a ping gets no response
-        self._probe_timer: asyncio.TimerHandle | None = None
-        self._has_new_call = False  # a call has begun since the probe's timer was set
-        self._probed_at = 0.0  # when the ping was sent to which the server has not responded yet, or 0
-        self._pinged_at = 0.0  # when the last ping was sent, whether a probe or a keepalive
-        self._sent_when_heard = 0  # the value of `sent_bytes` when data last arrived
-        self._pings_without_data = 0  # reset by each DATA frame from the server
-        self._notify_connector = retired
+        self.shut_down_direct_connection: Callable[[], None] | None = None  # set by direct.py
+        self._probe = Probe(self, options.probe_ms / 1000, partial(on_unresponsive, self))
+        self._on_retired = on_retired
         self._options = options
         # libnghttp2 reopens the window when half of it is used, so an intact window stays above this size.
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
         self._peer_header_bytes_max = HEADER_BYTES_MAX
         self._goaway_text = ""  # the text of the peer's GOAWAY
         # The last valid response headers and trailers. Most responses repeat them, so their validation can be skipped.
-        self._known_head: Headers = ()
+        self._known_headers: Headers = ()
         self._known_trailers: Headers = ()
-        self._known_ending: Ending = NO_TRAILERS
+        self._known_status: Status = NO_TRAILERS
         self._handlers: dict[type[nghttp2.Event], Callable[[Any], None]] = {
             ResponseReceived: self._on_response,
             DataReceived: self._on_data,
@@ -101,7 +104,7 @@ class ClientSession(ClientSending[Stream]):
     def open(self, stream: Stream) -> bool:
         """Start a call, or fail it if its metadata is too large. Return False if the connection takes no more calls."""
         head = stream.request_headers()
-        if stream.extra and stream.exceeds(self._peer_header_bytes_max):
+        if stream.metadata_headers and stream.headers_exceed(self._peer_header_bytes_max):
             size = size_of(head)
             limit = self._peer_header_bytes_max
             text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {limit})"
@@ -121,52 +124,18 @@ class ClientSession(ClientSending[Stream]):
             nghttp2.message(self.connection, stream_id, body)
         elif stream.is_half_closed:
             nghttp2.end(self.connection, stream_id)
-        if not self.is_touched:
-            self.flusher.touch(self)
+        if not self.is_flush_scheduled:
+            self.flusher.schedule_flush(self)
 
-        self._has_new_call = True
-        if self._probe_timer is None and self._options.probe_ms:
-            self._set_probe_timer()
+        probe = self._probe
+        probe.has_new_call = True
+        if probe.timer is None and self._options.probe_ms:
+            probe.start_timer()
         return True
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether nothing has arrived since the probe's ping was sent."""
-        return not self.is_closed and self._heard < self._probed_at
-
-    def _set_probe_timer(self) -> None:
-        self._has_new_call = False
-        delivered = self.sent_bytes - undelivered_bytes(self._transport)
-        self._probe_timer = self._loop.call_later(self._options.probe_ms / 1000, self._probe, self._heard, delivered)
-
-    def _probe(self, heard_before: float, delivered_before: int) -> None:
-        """Ping a server that has sent nothing since a call began, and report it if it ignores the ping too.
-
-        The arguments are from when the timer was set: the time at which data had last arrived, and the number of bytes
-        that the server's machine had acknowledged.
-        """
-        self._probe_timer = None
-        if self.is_closed:
-            return
-        has_responded = self._heard != heard_before
-        if has_responded and not self._has_new_call:
-            return
-
-        now = self._loop.time()
-        backlog = undelivered_bytes(self._transport)
-        is_uploading = backlog > 0 and self.sent_bytes - backlog > delivered_before
-        if has_responded or is_uploading:  # on a slow link, a ping waits behind an upload
-            self._probed_at = 0.0
-        elif self.is_unresponsive and self.on_unresponsive is not None:
-            # A nearby TCP proxy acknowledges an upload at once, and may still be passing it on.
-            may_be_in_proxy = backlog == 0 and self.sent_bytes - self._sent_when_heard > PROBE_BYTES_MAX
-            if not may_be_in_proxy:
-                self.on_unresponsive(self)
-        elif self._pings_without_data < QUICK_PINGS_MAX or now >= self._pinged_at + PING_SECONDS_MIN:
-            self._probed_at = now
-            self.ping(PROBE)
-            self.touch()
-        self._set_probe_timer()
+        return not self.is_closed and self._probe.is_unanswered
 
     def drain(self) -> None:
         """Accept no new calls, and close the connection when the last call has finished."""
@@ -177,15 +146,15 @@ class ClientSession(ClientSending[Stream]):
 
     def _retire(self) -> None:
         self.is_draining = True
-        if self.on_retire is not None:
-            self.on_retire()
-        self._notify_connector(self)
+        if self.shut_down_direct_connection is not None:
+            self.shut_down_direct_connection()
+        self._on_retired(self)
 
     # For Session
 
     def receive(self, data: bytes) -> None:
         connection = self.connection
-        self._sent_when_heard = self.sent_bytes
+        self._probe.sent_bytes_at_last_read = self.sent_bytes
         try:
             connection.receive_data(data)
         except nghttp2.NGH2Error as error:
@@ -193,12 +162,12 @@ class ClientSession(ClientSending[Stream]):
             return
         self._dispatch()
         if connection.want_write or not connection.want_read:
-            self.touch()
+            self.schedule_flush()
 
     def send_all(self) -> None:
         connection = self.connection
         try:
-            has_room = not self.is_paused
+            has_room = not self.is_socket_full
             while has_room:
                 data = connection.data_to_send(WRITE_BYTES)
                 if not data:
@@ -219,8 +188,7 @@ class ClientSession(ClientSending[Stream]):
     def ping(self, opaque: bytes) -> None:
         with suppress(nghttp2.NGH2Error):  # the connection is closing
             self.connection.ping(opaque)
-        self._pings_without_data += 1
-        self._pinged_at = self._loop.time()
+        self._probe.count_ping()
 
     def fail(self, reason: str) -> None:
         """Handle a protocol error of the peer: try to send what is queued, which may include a GOAWAY, and close."""
@@ -242,16 +210,16 @@ class ClientSession(ClientSending[Stream]):
         """Wake the writers that have room again, and drain the connection if resets have shrunk its window."""
         if self.is_closed:
             return
-        if self.blocked:
-            writable = [stream_id for stream_id in self.blocked if not self.is_full(stream_id)]
+        if self.blocked_writers:
+            writable = [stream_id for stream_id in self.blocked_writers if not self.is_full(stream_id)]
             for stream_id in writable:
-                wake_writers = self.blocked.pop(stream_id)
+                wake_writers = self.blocked_writers.pop(stream_id)
                 wake_writers()
 
         if not self._has_reset or self.is_draining:
             return
-        if not self.outstanding and self.connection.local_window_size < self._window_min:
-            self.is_worn_out = True
+        if not self.unacknowledged_bytes and self.connection.local_window_size < self._window_min:
+            self.has_leaked_window = True
             self.drain()
 
     def is_in_use(self) -> bool:
@@ -261,12 +229,11 @@ class ClientSession(ClientSending[Stream]):
         if not self.ready.done():
             self.ready.set_exception(ConnectionError(reason))
             self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
-        if self._probe_timer is not None:
-            self._probe_timer.cancel()
+        self._probe.stop()
 
         streams = self.streams
         self.streams = {}
-        self.blocked.clear()
+        self.blocked_writers.clear()
         text = f"Socket closed: {self._goaway_text or reason}"
         self._retire()
         for stream in streams.values():
@@ -281,29 +248,29 @@ class ClientSession(ClientSending[Stream]):
         headers = event.headers
         if event.end_stream:
             # A trailers-only response. Without a gRPC status, as from a proxy, the HTTP status decides.
-            ending = of_trailers(headers) or of_head(headers) or NO_TRAILERS
-            self._finish(stream, ending, headers)
-        elif headers == self._known_head:
-            stream.on_head(headers, IDENTITY)
+            status = status_of_trailers(headers) or status_of_bad_headers(headers) or NO_TRAILERS
+            self._finish(stream, status, headers)
+        elif headers == self._known_headers:
+            stream.on_headers(headers, IDENTITY)
         else:
-            self._accept_or_refuse_head(stream, headers)
+            self._accept_or_refuse_headers(stream, headers)
 
-    def _accept_or_refuse_head(self, stream: Stream, headers: Headers) -> None:
-        failure = of_head(headers)
+    def _accept_or_refuse_headers(self, stream: Stream, headers: Headers) -> None:
+        failure = status_of_bad_headers(headers)
         size = size_of(headers)
         encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
         if failure is not None:
-            stream.abandon(*failure)
+            stream.reset_and_end(*failure)
         elif size > self._options.metadata_bytes_max:
-            stream.abandon(*self._too_large(size))
+            stream.reset_and_end(*self._metadata_too_large(size))
         elif encoding is None:
-            stream.abandon(Code.INTERNAL, "the server used an unsupported compression")
+            stream.reset_and_end(Code.INTERNAL, "the server used an unsupported compression")
         else:
             if encoding == IDENTITY:
-                self._known_head = headers
-            stream.on_head(headers, encoding)
+                self._known_headers = headers
+            stream.on_headers(headers, encoding)
 
-    def _too_large(self, size: int) -> Ending:
+    def _metadata_too_large(self, size: int) -> Status:
         text = f"received metadata size exceeds limit ({size} vs. {self._options.metadata_bytes_max})"
         return Code.RESOURCE_EXHAUSTED, text
 
@@ -311,20 +278,20 @@ class ClientSession(ClientSending[Stream]):
         data = event.data
         size = len(data)
         stream = self.streams.get(event.stream_id)
-        self.outstanding += size
-        self._pings_without_data = 0
+        self.unacknowledged_bytes += size
+        self._probe.pings_without_data = 0
         if stream is None:
-            self.give_back(size, event.stream_id)
+            self.acknowledge(size, event.stream_id)
             return
 
         try:
             consumed = stream.on_data(data)
         except KvError as error:
-            self.give_back(size, event.stream_id)
+            self.acknowledge(size, event.stream_id)
             stream.fail(error)
             return
         if consumed:
-            self.outstanding -= consumed
+            self.unacknowledged_bytes -= consumed
             nghttp2.acknowledge(self.connection, event.stream_id, consumed)
         if event.end_stream and event.stream_id in self.streams:
             self._finish(stream, NO_TRAILERS, headers=())
@@ -335,19 +302,19 @@ class ClientSession(ClientSending[Stream]):
             return
         headers = event.headers
         if headers == self._known_trailers:
-            self._finish(stream, self._known_ending, headers)
+            self._finish(stream, self._known_status, headers)
             return
 
-        ending = of_trailers(headers) or NO_TRAILERS
+        status = status_of_trailers(headers) or NO_TRAILERS
         size = size_of(headers)
         if size > self._options.metadata_bytes_max:
-            self._finish(stream, self._too_large(size), headers=())
+            self._finish(stream, self._metadata_too_large(size), headers=())
             return
         self._known_trailers = headers
-        self._known_ending = ending
-        self._finish(stream, ending, headers)
+        self._known_status = status
+        self._finish(stream, status, headers)
 
-    def _finish(self, stream: Stream, ending: Ending, headers: Headers) -> None:
+    def _finish(self, stream: Stream, status: Status, headers: Headers) -> None:
         """Finish a call that the server has completed, and stop sending on it."""
         if not stream.is_half_closed or self.connection.queued_body_size(stream.stream_id):
             self.reset(stream.stream_id, ErrorCode.NO_ERROR)
@@ -356,10 +323,10 @@ class ClientSession(ClientSending[Stream]):
 
         deframer = stream.deframer
         if deframer is not None and not deframer.is_between_messages:
-            code, _ = ending
+            code, _ = status
             if code is OK:
-                ending = (Code.INTERNAL, "the server ended the call within a message")
-        stream.on_trailers(ending, headers)
+                status = (Code.INTERNAL, "the server ended the call within a message")
+        stream.on_trailers(status, headers)
 
     def _on_closed(self, event: StreamClosed) -> None:
         stream = self.streams.pop(event.stream_id, None)
@@ -377,13 +344,13 @@ class ClientSession(ClientSending[Stream]):
             stream.retry()
             return
 
-        code, details = of_reset(event.error_code) if event.error_code else NO_TRAILERS
+        code, details = status_of_reset(event.error_code) if event.error_code else NO_TRAILERS
         if event.local_error is not None:
             details = str(event.local_error)
             # The library reports oversized headers in the text of its error.
             if "header" in details and "exceeds" in details:
                 code = Code.RESOURCE_EXHAUSTED
-        has_deadline = stream.grain != 0
+        has_deadline = stream.deadline_bucket != NO_BUCKET
         is_overdue = has_deadline and stream.deadline <= self._loop.time()
         if code is Code.CANCELLED and is_overdue:
             code, details = DEADLINE

@@ -6,14 +6,14 @@ from kvstore.errors import Code
 from kvstore.rpc.client.nghttp2 import ErrorCode, Headers
 from kvstore.rpc.wire.metadata import CONTENT_TYPE, decode_message
 
-Ending: TypeAlias = tuple[Code, str]  # the status code of a call, and its details
+Status: TypeAlias = tuple[Code, str]  # the status code of a call, and its details
 
 _CODES: Final[dict[int, Code]] = {code.value: code for code in Code}
 
-DEADLINE: Final[Ending] = (Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
-NO_TRAILERS: Final[Ending] = (Code.INTERNAL, "server closed the stream without sending trailers")
-NO_MESSAGE: Final[Ending] = (Code.INTERNAL, "the server ended the call with OK and without a message")
-TWO_MESSAGES: Final[Ending] = (Code.INTERNAL, "the server sent more than one message to a unary call")
+DEADLINE: Final[Status] = (Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
+NO_TRAILERS: Final[Status] = (Code.INTERNAL, "server closed the stream without sending trailers")
+NO_MESSAGE: Final[Status] = (Code.INTERNAL, "the server ended the call with OK and without a message")
+TWO_MESSAGES: Final[Status] = (Code.INTERNAL, "the server sent more than one message to a unary call")
 
 # gRPC's "HTTP to gRPC status code mapping", for servers that do not speak gRPC; UNKNOWN for the rest.
 _OF_HTTP: Final = {
@@ -37,7 +37,7 @@ _OF_RESET: Final[dict[int, Code]] = {
 }
 
 
-def of_trailers(headers: Headers) -> Ending | None:
+def status_of_trailers(headers: Headers) -> Status | None:
     """Return the status in the trailers, or None if they have no grpc-status."""
     code: Code | None = None
     text = ""
@@ -54,7 +54,7 @@ def of_trailers(headers: Headers) -> Ending | None:
     return code, text
 
 
-def of_reset(code: int) -> Ending:
+def status_of_reset(code: int) -> Status:
     try:
         name = ErrorCode(code).name
     except ValueError:
@@ -63,7 +63,7 @@ def of_reset(code: int) -> Ending:
     return status, f"Received RST_STREAM with error code {code} ({name})"
 
 
-def of_head(headers: Headers) -> Ending | None:
+def status_of_bad_headers(headers: Headers) -> Status | None:
     """Return the status for invalid response headers, or None if they are those of a gRPC response."""
     fields = dict(headers)
     status = fields.get(b":status", b"")

@@ -26,11 +26,11 @@ END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 HAS_PRIORITY: Final = 0x20
 
-HEAD: Final = Struct(">IBI")  # the frame header: size << 8 | type, flags, stream ID
-HEAD_BYTES: Final = 9
+FRAME_PREFIX: Final = Struct(">IBI")  # the frame header: size << 8 | type, flags, stream ID
+FRAME_PREFIX_BYTES: Final = 9
 PAYLOAD_BYTES_MAX: Final = 16_384  # the frame size that every peer accepts, and our own limit
-NUMBER_MAX: Final = 2**31 - 1  # the largest stream ID and window size
-FIRST_WINDOW: Final = 65_535  # the size of a flow-control window until the peer changes it
+UINT31_MAX: Final = 2**31 - 1  # the largest stream ID and window size
+INITIAL_WINDOW: Final = 65_535  # the size of a flow-control window until the peer changes it
 CONNECTION_ID: Final = 0  # the stream ID of frames that concern the whole connection
 
 
@@ -67,10 +67,10 @@ class Violation(Exception):
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
-    return HEAD.pack(len(payload) << 8 | kind, flags, stream_id) + payload
+    return FRAME_PREFIX.pack(len(payload) << 8 | kind, flags, stream_id) + payload
 
 
-def number(value: int) -> bytes:
+def uint32(value: int) -> bytes:
     """Encode a 32-bit field, such as a stream ID, a window increment or an error code."""
     return value.to_bytes(4, "big")
 

@@ -130,8 +130,8 @@ class Decoder:
     def __init__(self) -> None:
         self.changes = 0  # counts table changes; a decoded block may be cached until the next change
         self._table = list(_STATIC)  # the static table, followed by the dynamic table
-        self._bytes = 0  # the size of the dynamic table
-        self._bytes_max = TABLE_BYTES_MAX
+        self._table_bytes = 0  # the size of the dynamic table
+        self._table_bytes_max = TABLE_BYTES_MAX
         self._offset = 0  # the position in the block that is being read
         # The last long string is cached, because some clients resend their token in every call.
         self._long_encoded = b""
@@ -181,11 +181,11 @@ class Decoder:
         elif first_byte & _INSERTED:
             self._insert(self._read_literal(block, _INSERTED_MASK), headers)
         elif first_byte & _RESIZE:
-            self._bytes_max = self._read_integer(block, _RESIZE_MASK)
+            self._table_bytes_max = self._read_integer(block, _RESIZE_MASK)
             is_late = len(headers) > 0 or self._offset > _RESIZE_OFFSET_MAX
-            if is_late or self._bytes_max > TABLE_BYTES_MAX:
+            if is_late or self._table_bytes_max > TABLE_BYTES_MAX:
                 raise _invalid("a size of the table that is too large or comes too late")
-            self._evict()
+            self._on_table_changed()
         else:  # a literal that is not added to the table
             headers.append(self._read_literal(block, _LITERAL_MASK))
 
@@ -194,15 +194,15 @@ class Decoder:
         headers.append(header)
         self._table.insert(_FIRST_DYNAMIC_INDEX, header)
         name, value = header
-        self._bytes += len(name) + len(value) + ENTRY_BYTES
-        self._evict()
+        self._table_bytes += len(name) + len(value) + ENTRY_BYTES
+        self._on_table_changed()
 
-    def _evict(self) -> None:
+    def _on_table_changed(self) -> None:
         """Count a change of the dynamic table, and drop its oldest entries until it fits."""
         self.changes += 1
-        while self._bytes > self._bytes_max:
+        while self._table_bytes > self._table_bytes_max:
             name, value = self._table.pop()
-            self._bytes -= len(name) + len(value) + ENTRY_BYTES
+            self._table_bytes -= len(name) + len(value) + ENTRY_BYTES
 
     def _read_literal(self, block: bytes, mask: int) -> Header:
         index = self._read_integer(block, mask)

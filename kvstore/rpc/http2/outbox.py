@@ -19,13 +19,13 @@ from kvstore.rpc.http2.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
-    FIRST_WINDOW,
-    HEAD,
-    HEAD_BYTES,
+    FRAME_PREFIX,
+    FRAME_PREFIX_BYTES,
     HEADERS,
+    INITIAL_WINDOW,
     NO_FLAGS,
-    NUMBER_MAX,
     PAYLOAD_BYTES_MAX,
+    UINT31_MAX,
     Reason,
     Violation,
     frame,
@@ -50,8 +50,8 @@ _pack_before_message: Final = Struct(
     "xI"  # the gRPC prefix: compression flag (0), message length
 ).pack
 _pack_after_message: Final = Struct(f">5sI{len(_OK_BLOCK)}s").pack  # the HEADERS frame with the trailers
-_MESSAGE_HEAD: Final = Struct(">xI")  # the gRPC prefix alone
-_MESSAGE_HEAD_BYTES: Final = 5
+_MESSAGE_PREFIX: Final = Struct(">xI")  # the gRPC prefix alone
+_MESSAGE_PREFIX_BYTES: Final = 5
 
 
 def _ignore(stream_id: int) -> None:
@@ -62,10 +62,10 @@ def _ignore(stream_id: int) -> None:
 class _Queue:
     """The data of one stream that waits for a flow-control window."""
 
-    __slots__ = ("backlog", "bodies", "ends_stream", "offset", "size", "trailers")
+    __slots__ = ("bodies", "ends_stream", "memory", "offset", "size", "trailers")
 
-    def __init__(self, backlog: Backlog) -> None:
-        self.backlog = backlog  # the memory in use; a body counts in full until its last byte is sent
+    def __init__(self, memory: Backlog) -> None:
+        self.memory = memory  # the memory in use; a body counts in full until its last byte is sent
         self.bodies: deque[bytes] = deque()
         self.offset = 0  # bytes of the first body that have been sent
         self.size = 0  # bytes that are still to be sent
@@ -86,7 +86,7 @@ class _Queue:
             self.offset = end
             if end == len(body):
                 self.bodies.popleft()
-                self.backlog.add(-len(body))
+                self.memory.add(-len(body))
                 self.offset = 0
 
 
@@ -96,76 +96,79 @@ class Outbox:
         """`abort` is called to reset a stream when the memory budget drops that stream's queue."""
         self._budget = budget
         self._abort = abort
-        self.windows: dict[int, int] = {}  # the send window of every stream that is still open
-        self.first_window = FIRST_WINDOW  # the send window of a new stream
-        self.ended: list[int] = []  # streams whose last frame has been built; the connection empties this list
+        self.send_windows: dict[int, int] = {}  # the send window of every stream that is still open
+        self.initial_window = INITIAL_WINDOW  # the send window of a new stream
+        self.finished_streams: list[int] = []  # their last frame has been built; the connection empties this list
         self.framed_bytes = 0  # the size of `_frames`, which are ready for the socket
         self.queued_bytes = 0  # the size of `_queues`, which are not framed yet
-        self.owes_table_size = False  # the next header block must confirm the client's new HPACK table size
+        self.must_confirm_table_size = False  # the next header block must confirm the client's new HPACK table size
         self._frames: list[bytes | memoryview] = []
-        self._connection_window = FIRST_WINDOW
+        self._connection_window = INITIAL_WINDOW
         self._queues: dict[int, _Queue] = {}  # by stream ID; an empty queue is removed
-        self._turns: deque[int] = deque()  # the round-robin order of all queues that are not stalled
+        self._round_robin: deque[int] = deque()  # the round-robin order of all queues that are not stalled
         self._stalled: set[int] = set()  # streams blocked by their own window
 
     # For streams
 
-    def answer(self, stream_id: int, message: bytes) -> None:
+    def send_unary_response(self, stream_id: int, message: bytes) -> None:
         """Send the complete response of a successful unary gRPC call."""
-        size = len(message) + _MESSAGE_HEAD_BYTES
-        if self._fits(stream_id, size) and not self.owes_table_size:
+        size = len(message) + _MESSAGE_PREFIX_BYTES
+        if self._can_frame_now(stream_id, size) and not self.must_confirm_table_size:
             front = _pack_before_message(_RESPONSE_START, stream_id, _RESPONSE_BLOCK, size, stream_id, len(message))
             frames = front + message + _pack_after_message(_OK_START, stream_id, _OK_BLOCK)
             self._frames.append(frames)
             self.framed_bytes += len(frames)
             self._connection_window -= size
-            del self.windows[stream_id]
-            self.ended.append(stream_id)
+            del self.send_windows[stream_id]
+            self.finished_streams.append(stream_id)
         else:
-            self.answer_in_parts(stream_id, [message])
+            self.send_unary_response_in_parts(stream_id, [message])
 
-    def answer_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
-        """Like `answer`, for a large message. Its parts are never joined, and each is freed when it has been sent."""
-        if stream_id in self.windows:
+    def send_unary_response_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
+        """Send a large unary response. Its parts are never joined, and each is freed when it has been sent."""
+        if stream_id in self.send_windows:
             self._send_header_block(stream_id, _RESPONSE_BLOCK, NO_FLAGS)
-            self._enqueue(stream_id, _MESSAGE_HEAD.pack(sum([len(part) for part in parts])))
+            self._enqueue(stream_id, _MESSAGE_PREFIX.pack(sum([len(part) for part in parts])))
             for part in parts:
                 self._enqueue(stream_id, part)
-            self.end(stream_id, OK)
+            self.end_stream(stream_id, OK)
 
-    def begin(self, stream_id: int, headers: Headers) -> None:
-        if stream_id in self.windows:
+    def send_headers(self, stream_id: int, headers: Headers) -> None:
+        if stream_id in self.send_windows:
             self._send_header_block(stream_id, encode(headers), NO_FLAGS)
 
-    def data(self, stream_id: int, body: bytes) -> None:
-        if body and stream_id not in self._queues and self._fits(stream_id, len(body)):
+    def send_data(self, stream_id: int, body: bytes) -> None:
+        if body and stream_id not in self._queues and self._can_frame_now(stream_id, len(body)):
             self._begin_data(stream_id, len(body))
             self._frames.append(body)
         else:
             self._enqueue(stream_id, body)
 
-    def end(self, stream_id: int, headers: Headers = ()) -> None:
+    def end_stream(self, stream_id: int, headers: Headers = ()) -> None:
         """Finish a stream. `headers` are the trailers, or the whole response if nothing has been sent yet."""
         queue = self._queues.get(stream_id)
         if queue is not None:
             if not queue.ends_stream:
                 queue.ends_stream = True
                 queue.trailers = headers
-        elif self.drop(stream_id):
+            return
+
+        was_open = self.drop(stream_id)
+        if was_open:
             if headers:
                 self._send_header_block(stream_id, encode(headers), END_STREAM)
             else:
-                self.send(DATA, END_STREAM, stream_id, b"")
-            self.ended.append(stream_id)
+                self.send_frame(DATA, END_STREAM, stream_id, b"")
+            self.finished_streams.append(stream_id)
 
-    def queued(self, stream_id: int) -> int:
+    def queued_bytes_of(self, stream_id: int) -> int:
         """Return the number of bytes that are queued on the stream."""
         queue = self._queues.get(stream_id)
         return 0 if queue is None else queue.size
 
     # For the connection
 
-    def send(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+    def send_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         encoded = frame(kind, flags, stream_id, payload)
         self._frames.append(encoded)
         self.framed_bytes += len(encoded)
@@ -175,38 +178,38 @@ class Outbox:
         queue = self._queues.pop(stream_id, None)
         if queue is not None:
             self.queued_bytes -= queue.size
-            queue.backlog.close()
+            queue.memory.close()
             self._stalled.discard(stream_id)
             # Remove dropped streams from the round-robin order, where they could otherwise pile up.
-            if len(self._turns) > 2 * len(self._queues):
-                self._turns = deque([queued_id for queued_id in self._turns if queued_id in self._queues])
-        return self.windows.pop(stream_id, None) is not None
+            if len(self._round_robin) > 2 * len(self._queues):
+                self._round_robin = deque([queued_id for queued_id in self._round_robin if queued_id in self._queues])
+        return self.send_windows.pop(stream_id, None) is not None
 
     def discard(self) -> None:
         """Drop all queues after the connection closes. Also drop the `abort` callback to break a reference cycle."""
         self._abort = _ignore
         for stream_id in list(self._queues):
             self.drop(stream_id)
-        self.windows.clear()
+        self.send_windows.clear()
 
-    def widen(self, stream_id: int, size: int) -> None:
+    def adjust_window(self, stream_id: int, size: int) -> None:
         """Change the window of a stream or of the connection. `size` may be negative. Raises Violation."""
         window = 0
         if stream_id == CONNECTION_ID:
             window = self._connection_window = self._connection_window + size
-        elif stream_id in self.windows:
-            window = self.windows[stream_id] = self.windows[stream_id] + size
+        elif stream_id in self.send_windows:
+            window = self.send_windows[stream_id] = self.send_windows[stream_id] + size
             if stream_id in self._stalled:
                 self._stalled.remove(stream_id)
-                self._turns.append(stream_id)
-        if window > NUMBER_MAX:
+                self._round_robin.append(stream_id)
+        if window > UINT31_MAX:
             raise Violation("a window is too large", Reason.FLOW_CONTROL_ERROR)
 
-    def set_first_window(self, size: int) -> None:
+    def set_initial_window(self, size: int) -> None:
         """Set the initial window size, which also adjusts the windows of open streams. Raises Violation."""
-        for stream_id in list(self.windows):
-            self.widen(stream_id, size - self.first_window)
-        self.first_window = size
+        for stream_id in list(self.send_windows):
+            self.adjust_window(stream_id, size - self.initial_window)
+        self.initial_window = size
 
     @property
     def has_more(self) -> bool:
@@ -217,10 +220,10 @@ class Outbox:
 
     def take(self) -> bytes:
         """Return the frames that flow control allows. If there are many, the rest is left for the next call."""
-        while self._queues and self._turns:
+        while self._queues and self._round_robin:
             if self._connection_window <= 0 or self.framed_bytes >= FRAMED_BYTES_MAX:
                 break
-            self._frame_next_part(self._turns.popleft())
+            self._frame_next_part(self._round_robin.popleft())
         frames = self._frames
         self._frames = []
         self.framed_bytes = 0
@@ -228,28 +231,28 @@ class Outbox:
 
     # Internals
 
-    def _fits(self, stream_id: int, size: int) -> bool:
+    def _can_frame_now(self, stream_id: int, size: int) -> bool:
         """Return whether `size` bytes can be framed immediately without overtaking another stream."""
         if size > PAYLOAD_BYTES_MAX or self.framed_bytes >= FRAMED_BYTES_MAX:
             return False
-        if size > self._connection_window or size > self.windows.get(stream_id, 0):
+        if size > self._connection_window or size > self.send_windows.get(stream_id, 0):
             return False
-        others_are_waiting = self.queued_bytes > 0 and len(self._turns) > 0
+        others_are_waiting = self.queued_bytes > 0 and len(self._round_robin) > 0
         return not others_are_waiting
 
     def _enqueue(self, stream_id: int, body: bytes) -> None:
-        if not body or stream_id not in self.windows:  # the memory budget may just have dropped the stream
+        if not body or stream_id not in self.send_windows:  # the memory budget may just have dropped the stream
             return
 
         queue = self._queues.get(stream_id)
         if queue is None:
             queue = self._queues[stream_id] = _Queue(Backlog(self._budget, partial(self._abort, stream_id)))
-            self._turns.append(stream_id)
+            self._round_robin.append(stream_id)
         if not queue.ends_stream:
             queue.bodies.append(body)
             queue.size += len(body)
             self.queued_bytes += len(body)
-            queue.backlog.add(len(body))
+            queue.memory.add(len(body))
             self._budget.enforce_ceiling()
 
     def _frame_next_part(self, stream_id: int) -> None:
@@ -258,7 +261,7 @@ class Outbox:
         if queue is None:
             return
 
-        size = min(queue.size, self.windows[stream_id], self._connection_window, PAYLOAD_BYTES_MAX)
+        size = min(queue.size, self.send_windows[stream_id], self._connection_window, PAYLOAD_BYTES_MAX)
         if size <= 0:
             self._stalled.add(stream_id)
             return
@@ -267,29 +270,29 @@ class Outbox:
         self._begin_data(stream_id, size)
         queue.take(size, self._frames)
         if queue.size:
-            self._turns.append(stream_id)
+            self._round_robin.append(stream_id)
             return
         del self._queues[stream_id]
         if queue.ends_stream:
-            self.end(stream_id, queue.trailers)
+            self.end_stream(stream_id, queue.trailers)
 
     def _begin_data(self, stream_id: int, size: int) -> None:
         """Add the header of a DATA frame, whose payload must follow."""
         self._connection_window -= size
-        self.windows[stream_id] -= size
-        self._frames.append(HEAD.pack(size << 8 | DATA, NO_FLAGS, stream_id))
-        self.framed_bytes += HEAD_BYTES + size
+        self.send_windows[stream_id] -= size
+        self._frames.append(FRAME_PREFIX.pack(size << 8 | DATA, NO_FLAGS, stream_id))
+        self.framed_bytes += FRAME_PREFIX_BYTES + size
 
     def _send_header_block(self, stream_id: int, block: bytes, flags: int) -> None:
         """Send a header block, in several frames if necessary."""
-        if self.owes_table_size:
-            self.owes_table_size = False
+        if self.must_confirm_table_size:
+            self.must_confirm_table_size = False
             block = NO_TABLE + block
 
         kind = HEADERS
         while len(block) > PAYLOAD_BYTES_MAX:
-            self.send(kind, flags, stream_id, block[:PAYLOAD_BYTES_MAX])
+            self.send_frame(kind, flags, stream_id, block[:PAYLOAD_BYTES_MAX])
             kind = CONTINUATION
             flags = NO_FLAGS
             block = block[PAYLOAD_BYTES_MAX:]
-        self.send(kind, flags | END_HEADERS, stream_id, block)
+        self.send_frame(kind, flags | END_HEADERS, stream_id, block)

@@ -5,7 +5,7 @@ from typing import Final, final
 
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.http2.frames import PREFACE
-from kvstore.rpc.server.session import ServerSession, Shared
+from kvstore.rpc.server.session import ServerSession, ServerState
 
 _NO_HTTP1: Final = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 
@@ -14,7 +14,7 @@ _NO_HTTP1: Final = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: clos
 class Acceptor(asyncio.Protocol):
     """The first protocol of a connection. `admission` checks client certificates, and is None without TLS."""
 
-    def __init__(self, shared: Shared, admission: Admission | None = None) -> None:
+    def __init__(self, shared: ServerState, admission: Admission | None = None) -> None:
         self._shared = shared
         self._admission = admission
         self._received = b""

@@ -13,8 +13,9 @@ import structlog
 
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.rpc.http2.frames import Reason
-from kvstore.rpc.server.request_parsing import Request
+from kvstore.rpc.server.request_parsing import RequestHead
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
+from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import PART_BYTES
 from kvstore.rpc.wire.metadata import Headers
 
@@ -31,7 +32,7 @@ class AsgiMethod(Method):
     def __init__(self, app: Any) -> None:
         self.app = app
 
-    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+    def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream:
         return AsgiStream(self.app, session, stream_id, request)
 
 
@@ -39,7 +40,7 @@ class AsgiMethod(Method):
 class AsgiStream(ServerStream):
     """One HTTP request and its response."""
 
-    def __init__(self, app: Any, session: ServerSession, stream_id: int, head: Request) -> None:
+    def __init__(self, app: Any, session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._session: ServerSession | None = session  # None once the stream is closed
         self._stream_id = stream_id
         self._is_head_method = head.by_name.get(b":method") == b"HEAD"
@@ -54,13 +55,13 @@ class AsgiStream(ServerStream):
         shared = session.shared
         shared.calls_open += 1
         self._deadlines = shared.deadlines
-        self._grain = 0  # the timer bucket of the request body's timeout
+        self._deadline_bucket = NO_BUCKET  # of the request body's timeout
         self._start_body_timeout()
         self._task = shared.loop.create_task(self._run(app, _scope(session, head)))
 
     # ServerStream
 
-    def data(self, data: bytes, is_last: bool) -> None:
+    def on_data(self, data: bytes, is_last: bool) -> None:
         if self._is_ended:
             return
         self._body.append((data, not is_last))
@@ -69,7 +70,7 @@ class AsgiStream(ServerStream):
             self._count_upload()
         self._changed.set()
 
-        self._deadlines.remove(self, self._grain)
+        self._deadlines.remove(self, self._deadline_bucket)
         # After the response has begun, a streaming request has no timeout.
         if not is_last and not self._has_response_begun:
             self._start_body_timeout()
@@ -84,7 +85,7 @@ class AsgiStream(ServerStream):
         self._session = None
         if session is None:
             return
-        self._deadlines.remove(self, self._grain)
+        self._deadlines.remove(self, self._deadline_bucket)
         session.shared.calls_open -= 1
         self._changed.set()
         self._drained.set()
@@ -100,18 +101,18 @@ class AsgiStream(ServerStream):
     def _count_upload(self) -> None:
         """Count the unread part of the body against the upload memory budget. The application counts the rest."""
         if self._session is not None:
-            self._session.hold(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
+            self._session.set_upload_bytes(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
     def _start_body_timeout(self) -> None:
         if self._session is not None:
-            self._grain = self._deadlines.add(self, self._session.shared.loop.time() + REQUEST_SECONDS)
+            self._deadline_bucket = self._deadlines.add(self, self._session.shared.loop.time() + REQUEST_SECONDS)
 
     def _reset(self, code: Reason) -> None:
         self._is_ended = True
         session = self._session
         if session is not None:
             session.connection.reset(self._stream_id, code)
-            session.touch()
+            session.schedule_flush()
 
     # The application
 
@@ -149,8 +150,8 @@ class AsgiStream(ServerStream):
 
         body = b"" if self._is_head_method else message.get("body", b"")
         self._write(session, body, is_last=not message.get("more_body"))
-        session.touch()
-        while self._session is not None and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
+        session.schedule_flush()
+        while self._session is not None and session.outbox.queued_bytes_of(self._stream_id) > WRITE_AHEAD_BYTES:
             self._drained.clear()
             session.watch_queue(self._stream_id, self)
             await self._drained.wait()
@@ -161,20 +162,20 @@ class AsgiStream(ServerStream):
         if not self._has_response_begun:
             assert self._response_headers is not None, "a body before its head"
             self._has_response_begun = True
-            self._deadlines.remove(self, self._grain)
+            self._deadlines.remove(self, self._deadline_bucket)
             if is_last and not body:
                 self._is_ended = True
-                outbox.end(stream_id, self._response_headers)
+                outbox.end_stream(stream_id, self._response_headers)
                 return
-            outbox.begin(stream_id, self._response_headers)
+            outbox.send_headers(stream_id, self._response_headers)
 
-        outbox.data(stream_id, body)
+        outbox.send_data(stream_id, body)
         if is_last:
             self._is_ended = True
-            outbox.end(stream_id)
+            outbox.end_stream(stream_id)
 
 
-def _scope(session: ServerSession, head: Request) -> dict[str, Any]:
+def _scope(session: ServerSession, head: RequestHead) -> dict[str, Any]:
     by_name = head.by_name
     raw_path, _, query = by_name.get(b":path", b"/").partition(b"?")
     peer = session.transport.get_extra_info("peername") if session.transport is not None else None

@@ -1,7 +1,7 @@
 """Per-method counts of calls, messages and status codes, for the grpc_server_* metrics.
 
 Fast-path methods count once per batch wherever they can, and do not count successful calls at all. That number is
-derived from the started calls, minus the failed ones and those in progress (`open`).
+derived from the started calls, minus the failed ones and those in progress (`count_in_progress`).
 """
 
 from collections import Counter
@@ -19,7 +19,7 @@ SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 class MethodCounts:
     """The counts of one method: for network callers, for in-process callers, or the total of both."""
 
-    __slots__ = ("codes", "kind", "open", "path", "received", "seconds", "sent", "started")
+    __slots__ = ("codes", "count_in_progress", "kind", "path", "received", "seconds", "sent", "started")
 
     def __init__(self, path: str, kind: str = "unary") -> None:
         """`kind` is unary, client_stream, server_stream or bidi_stream."""
@@ -27,7 +27,7 @@ class MethodCounts:
         self.kind = kind
         # Returns the number of calls in progress. It is set by methods that do not count successful calls, so that
         # `add` can derive the number of successes.
-        self.open: Callable[[], int] | None = None
+        self.count_in_progress: Callable[[], int] | None = None
         self.started = 0
         self.received = 0
         self.sent = 0
@@ -42,8 +42,8 @@ class MethodCounts:
         codes = Counter(counts.codes)
         received = counts.received
         sent = counts.sent
-        if counts.open is not None:
-            codes[Code.OK] = max(0, counts.started - codes.total() - counts.open())
+        if counts.count_in_progress is not None:
+            codes[Code.OK] = max(0, counts.started - codes.total() - counts.count_in_progress())
         if self.kind == "unary":  # each call has one request, and each success has one response
             received = counts.started
             sent = codes[Code.OK]

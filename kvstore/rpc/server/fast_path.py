@@ -16,10 +16,18 @@ from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, Call, CallHandler, StreamHandlerFactory
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.gate import Gate, deliver
-from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request, failure
-from kvstore.rpc.server.session import Method, ServerSession, ServerStream, Shared
+from kvstore.rpc.server.request_parsing import (
+    CUT_MESSAGE,
+    NO_MESSAGE,
+    NO_TIMEOUT,
+    SECOND_MESSAGE,
+    RequestHead,
+    failure_response,
+)
+from kvstore.rpc.server.session import Method, ServerSession, ServerState, ServerStream
 from kvstore.rpc.wire import metadata
-from kvstore.rpc.wire.framing import HEAD_BYTES, Deframer, frame, head_of, is_one_message
+from kvstore.rpc.wire.deadlines import NO_BUCKET
+from kvstore.rpc.wire.framing import PREFIX_BYTES, Deframer, frame, is_one_message, prefix_of
 
 log = structlog.get_logger(__name__)
 
@@ -33,7 +41,7 @@ class _FastPathRpc(ServerStream):
 
     __slots__ = ("_head", "_session")
 
-    _head: Request
+    _head: RequestHead
     _session: ServerSession | None
 
     @property
@@ -63,9 +71,18 @@ class UnaryCall(_FastPathRpc):
     The attribute `request` does not exist until the whole message has arrived.
     """
 
-    __slots__ = ("_cancelled", "_deframer", "_grain", "_half_closed", "_method", "_stream_id", "deadline", "request")
+    __slots__ = (
+        "_cancelled",
+        "_deadline_bucket",
+        "_deframer",
+        "_half_closed",
+        "_method",
+        "_stream_id",
+        "deadline",
+        "request",
+    )
 
-    def __init__(self, method: "CallsMethod", session: ServerSession, stream_id: int, head: Request) -> None:
+    def __init__(self, method: "CallsMethod", session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._method = method
         self._session = session  # None once the call is answered or cancelled
         self._stream_id = stream_id
@@ -73,22 +90,22 @@ class UnaryCall(_FastPathRpc):
         self._deframer: Deframer | None = None  # not needed for a small request in one frame
         self._half_closed = False  # the client has finished sending
         self._cancelled = False
-        self._grain = 0  # the timer bucket of the call's deadline, or 0 without a deadline
+        self._deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
 
         shared = session.shared
         shared.calls_open += 1
-        session.unanswered += 1
+        session.unary_calls_open += 1
         self.deadline = head.deadline(shared.loop)
         if self.deadline != NO_TIMEOUT:
-            self._grain = shared.deadlines.add(self, self.deadline)
+            self._deadline_bucket = shared.deadlines.add(self, self.deadline)
 
     # ServerStream
 
-    def data(self, data: bytes, is_last: bool) -> None:
+    def on_data(self, data: bytes, is_last: bool) -> None:
         if is_last and self._deframer is None and is_one_message(data, self._method.bytes_max):
             self._half_closed = True
-            self.request = data[HEAD_BYTES:]
-            self._method.add(self)
+            self.request = data[PREFIX_BYTES:]
+            self._method.add_to_batch(self)
         else:
             self._receive_in_parts(data, is_last)
 
@@ -105,55 +122,58 @@ class UnaryCall(_FastPathRpc):
         try:
             messages = deframer.feed(data)
         except KvError as error:
-            self._reject(error)
+            self._reject_request(error)
             return
 
+        has_message = hasattr(self, "request")
         if messages:
-            if hasattr(self, "request") or len(messages) > 1:
-                self._reject(SECOND_MESSAGE)
+            if has_message or len(messages) > 1:
+                self._reject_request(SECOND_MESSAGE)
                 return
             self.request = messages[0]
+            has_message = True
 
         if not is_last:  # until the stream ends, even a complete message counts as an upload in progress
             size = deframer.memory_bytes
-            if hasattr(self, "request"):
+            if has_message:
                 size += len(self.request)
-            session.hold(self._stream_id, size)
+            session.set_upload_bytes(self._stream_id, size)
         elif not deframer.is_between_messages:
-            self._reject(CUT_MESSAGE)
-        elif not hasattr(self, "request"):
-            self._reject(NO_MESSAGE)
+            self._reject_request(CUT_MESSAGE)
+        elif not has_message:
+            self._reject_request(NO_MESSAGE)
         else:
-            session.hold(self._stream_id, size=0)  # the upload is complete
-            self._method.add(self)
+            session.set_upload_bytes(self._stream_id, size=0)  # the upload is complete
+            self._method.add_to_batch(self)
 
     def closed(self) -> None:
         if self._session is not None:
             self._cancelled = True
-            self._count_if_incomplete()
+            self._count_start_if_undelivered()
             self._method.counts.ended(Code.CANCELLED)
             self._detach(self._session)
 
     def stop(self, error: KvError) -> None:
+        """Fail the call on the transport's behalf, as at its deadline. The service then sees it as cancelled."""
         if self._deframer is not None and not self._half_closed:
             self._deframer.discard()
             self.request = b""  # frees a message whose stream has not ended
         if self._session is not None:
             self._cancelled = True
-            self._count_if_incomplete()
+            self._count_start_if_undelivered()
             self.fail(error)
 
-    def _reject(self, error: KvError) -> None:
-        """Fail a call whose request is invalid."""
+    def _reject_request(self, error: KvError) -> None:
+        """Count and fail a call whose request is invalid, and which therefore never reaches the service."""
         self._method.counts.started += 1
         self.fail(error)
 
-    def _count_if_incomplete(self) -> None:
+    def _count_start_if_undelivered(self) -> None:
         """Count a call that fails before its request is complete. Complete requests are counted by `deliver`."""
         if not self._half_closed:
             self._method.counts.started += 1
 
-    def is_under_way(self, method: "CallsMethod") -> bool:
+    def is_awaiting_response(self, method: "CallsMethod") -> bool:
         return self._method is method and self._session is not None and self._half_closed
 
     def expire(self) -> None:
@@ -183,8 +203,8 @@ class UnaryCall(_FastPathRpc):
             return
 
         self._detach(session)
-        session.outbox.answer(self._stream_id, response)
-        session.answered(self._stream_id)
+        session.outbox.send_unary_response(self._stream_id, response)
+        session.flush_unary_response(self._stream_id)
 
     def reply_in_parts(self, parts: list[bytes]) -> None:
         session = self._session
@@ -196,52 +216,52 @@ class UnaryCall(_FastPathRpc):
             return
 
         self._detach(session)
-        session.outbox.answer_in_parts(self._stream_id, parts)
-        session.answered(self._stream_id)
+        session.outbox.send_unary_response_in_parts(self._stream_id, parts)
+        session.flush_unary_response(self._stream_id)
 
     def fail(self, error: KvError) -> None:
         session = self._session
         if session is not None:
             self._method.counts.ended(error.code)
             self._detach(session)
-            session.outbox.end(self._stream_id, (*failure(error), metadata.reason_header(error)))
-            session.touch()
+            session.outbox.end_stream(self._stream_id, (*failure_response(error), metadata.reason_header(error)))
+            session.schedule_flush()
 
     def _detach(self, session: ServerSession) -> None:
         """Stop counting the call as in progress, and cancel its deadline. Any later response is ignored."""
         self._session = None
         shared = session.shared
         shared.calls_open -= 1
-        session.unanswered -= 1
-        if self._grain:
-            shared.deadlines.remove(self, self._grain)
+        session.unary_calls_open -= 1
+        if self._deadline_bucket != NO_BUCKET:
+            shared.deadlines.remove(self, self._deadline_bucket)
 
 
 @final
 class CallsMethod(Method):
     """A fast-path unary method. It batches the calls of one event loop iteration."""
 
-    def __init__(self, shared: Shared, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
+    def __init__(self, shared: ServerState, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
         self.bytes_max = shared.options.receive_bytes_max
         self.counts = counts
-        counts.open = self._count_in_progress
+        counts.count_in_progress = self._count_in_progress
         self._shared = shared
         self._handler = handler
         self._gate = gate
-        self._calls: list[Call] = []
+        self._batch: list[Call] = []
 
-    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+    def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream:
         return UnaryCall(self, session, stream_id, request)
 
-    def add(self, call: UnaryCall) -> None:
+    def add_to_batch(self, call: UnaryCall) -> None:
         """Add a call to the batch, which is delivered just before this iteration's output is written."""
-        if not self._calls:
-            self._shared.flusher.first(self._deliver)
-        self._calls.append(call)
+        if not self._batch:
+            self._shared.flusher.call_before_flush(self._deliver)
+        self._batch.append(call)
 
     def _deliver(self) -> None:
-        calls = self._calls
-        self._calls = []
+        calls = self._batch
+        self._batch = []
         deliver(calls, self._handler, self._gate, self.counts)
 
     def _count_in_progress(self) -> int:
@@ -249,9 +269,9 @@ class CallsMethod(Method):
         count = 0
         for session in self._shared.sessions:
             for stream in session.streams.values():
-                if isinstance(stream, UnaryCall) and stream.is_under_way(self):
+                if isinstance(stream, UnaryCall) and stream.is_awaiting_response(self):
                     count += 1
-        return count - len(self._calls)  # a call counts as started only when it is delivered
+        return count - len(self._batch)  # a call counts as started only when it is delivered
 
 
 @final
@@ -260,8 +280,8 @@ class FastPathStream(_FastPathRpc):
 
     __slots__ = (
         "_counts",
+        "_deadline_bucket",
         "_deframer",
-        "_grain",
         "_handler",
         "_has_sent_headers",
         "_is_ended",
@@ -269,7 +289,7 @@ class FastPathStream(_FastPathRpc):
         "_stream_id",
     )
 
-    def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: Request) -> None:
+    def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._session = session  # None once the stream is closed
         self._counts = method.counts
         self._counts.started += 1
@@ -278,9 +298,9 @@ class FastPathStream(_FastPathRpc):
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._has_sent_headers = False
         self._is_ended = False  # the server has sent the status
-        self._grain = 0  # the timer bucket of the call's deadline, or 0 without a deadline
+        self._deadline_bucket = NO_BUCKET
         if head.timeout != NO_TIMEOUT:
-            self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
+            self._deadline_bucket = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
         self._rules = method.rules
         if self._rules.limiter is not None:
             self._rules.limiter.received(self, 1)  # opening a stream counts as a message against the rate limit
@@ -288,7 +308,7 @@ class FastPathStream(_FastPathRpc):
 
     # ServerStream
 
-    def data(self, data: bytes, is_last: bool) -> None:
+    def on_data(self, data: bytes, is_last: bool) -> None:
         session = self._session
         if session is None or self._is_ended:
             return
@@ -297,7 +317,7 @@ class FastPathStream(_FastPathRpc):
             messages = self._deframer.feed(data) if data else []
             # Count an incomplete message against the upload budget, or release one that was counted before.
             if self._deframer.buffered_bytes or session.uploads:
-                session.hold(self._stream_id, self._deframer.memory_bytes)
+                session.set_upload_bytes(self._stream_id, self._deframer.memory_bytes)
             if messages:
                 self._counts.received += len(messages)
                 limiter = self._rules.limiter
@@ -335,7 +355,7 @@ class FastPathStream(_FastPathRpc):
         self._is_ended = True
         # Free the buffer now. This object and its handler form a reference cycle, which may be collected much later.
         self._deframer.discard()
-        session.shared.deadlines.remove(self, self._grain)
+        session.shared.deadlines.remove(self, self._deadline_bucket)
         try:
             self._handler.closed()
         except Exception:
@@ -353,7 +373,7 @@ class FastPathStream(_FastPathRpc):
     @property
     def queued_bytes(self) -> int:
         session = self._session
-        return session.outbox.queued(self._stream_id) if session is not None else 0
+        return session.outbox.queued_bytes_of(self._stream_id) if session is not None else 0
 
     def send(self, messages: list[bytes]) -> None:
         session = self._session
@@ -365,17 +385,17 @@ class FastPathStream(_FastPathRpc):
         stream_id = self._stream_id
         if not self._has_sent_headers:
             self._has_sent_headers = True
-            outbox.begin(stream_id, RESPONSE)
+            outbox.send_headers(stream_id, RESPONSE)
         if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
-            outbox.data(stream_id, frame(messages[0]))
+            outbox.send_data(stream_id, frame(messages[0]))
         else:
             self._send_many(session, messages)
         session.watch_queue(stream_id, self)
-        session.touch()
+        session.schedule_flush()
 
     def hurry(self) -> None:
         if self._session is not None:
-            self._session.hurry()
+            self._session.write_now()
 
     def _send_many(self, session: ServerSession, messages: list[bytes]) -> None:
         """Queue messages, joining the small ones. Reset the stream if its client has left too much unread."""
@@ -384,23 +404,23 @@ class FastPathStream(_FastPathRpc):
         parts: list[bytes] = []
         size = 0
         for message in messages:
-            parts.append(head_of(message))
+            parts.append(prefix_of(message))
             if len(message) >= _JOINED_BYTES:
-                outbox.data(stream_id, b"".join(parts))
-                outbox.data(stream_id, message)
+                outbox.send_data(stream_id, b"".join(parts))
+                outbox.send_data(stream_id, message)
                 parts = []
                 size = 0
                 continue
             parts.append(message)
             size += len(message)
             if size >= _JOINED_BYTES:
-                outbox.data(stream_id, b"".join(parts))
+                outbox.send_data(stream_id, b"".join(parts))
                 parts = []
                 size = 0
         if parts:
-            outbox.data(stream_id, b"".join(parts))
+            outbox.send_data(stream_id, b"".join(parts))
 
-        if outbox.queued(stream_id) > session.shared.options.stream_queue_bytes_max:
+        if outbox.queued_bytes_of(stream_id) > session.shared.options.stream_queue_bytes_max:
             session.connection.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
 
     def close(self, error: KvError | None = None) -> None:
@@ -415,9 +435,9 @@ class FastPathStream(_FastPathRpc):
             status = [*metadata.status_headers(error), metadata.reason_header(error)]
         if not self._has_sent_headers:
             status = (*RESPONSE, *status)  # a trailers-only response
-        session.outbox.end(self._stream_id, status)
-        session.shared.deadlines.remove(self, self._grain)
-        session.touch()
+        session.outbox.end_stream(self._stream_id, status)
+        session.shared.deadlines.remove(self, self._deadline_bucket)
+        session.schedule_flush()
 
 
 @final
@@ -431,12 +451,12 @@ class StreamMethod(Method):
         self.rules = gate.rules
         self._gate = gate
 
-    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream | None:
+    def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream | None:
         session.streams_begun += 1
         refused = self._gate.refusal()
         if refused is not None:
             self.counts.started += 1
             self.counts.ended(refused.code)
-            session.outbox.end(stream_id, (*failure(refused), metadata.reason_header(refused)))
+            session.outbox.end_stream(stream_id, (*failure_response(refused), metadata.reason_header(refused)))
             return None
         return FastPathStream(self, session, stream_id, request)

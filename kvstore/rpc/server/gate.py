@@ -124,46 +124,58 @@ class Gate:
         """Return why the method is refused, or None. A method without declared permissions is always refused."""
         return self.rules.refusal(self.method) if self._is_declared else PERMISSION_DENIED
 
-    def diverted(self, caller: Caller, request: bytes = b"") -> KvError | None:
+    def diversion_error(self, caller: Caller, request: bytes = b"") -> KvError | None:
         """Return the error that sends the caller to another member, or None."""
         diversion = self.rules.diversion
         return None if diversion is None else diversion.refusal(self.method, caller, request)
 
     def opening(self, factory: StreamHandlerFactory) -> StreamHandlerFactory:
-        """Wrap a stream handler factory in the checks of a new stream.
+        """Return a factory that runs the admission checks of a new stream before it calls `factory`."""
+        return _StreamAdmission(self, factory).open
 
-        The stream passes `open_checked` (diversion and permissions), `open_audited`, and `open_admitted` (the limit on
-        open streams, and heartbeats).
-        """
 
-        def open_admitted(stream: Stream) -> StreamHandler:
-            with ExitStack() as stack:
-                try:
-                    stack.enter_context(self.rules.open_stream(self.method, stream))
-                except KvError as error:
-                    stream.close(error.fresh())
-                    return _Refused()
-                if self.rules.diversion is not None:
-                    stack.enter_context(self.rules.diversion.watching(self.method, stream, stream.close))
-                if stream.text(HEARTBEATS):
-                    heartbeats = asyncio.create_task(_send_heartbeats(stream))
-                    stack.callback(heartbeats.cancel)
-                return _HandlerWithCleanup(factory(stream), stack.pop_all())
+@final
+class _StreamAdmission:
+    """Opens the streams of one method. Each step refuses a stream or passes it on, and the last calls `factory`."""
 
-        def open_audited(stream: Stream) -> StreamHandler:
-            return open_admitted(stream) if self.audit is None else self.audit.open(stream, open_admitted)
+    def __init__(self, gate: Gate, factory: StreamHandlerFactory) -> None:
+        self._gate = gate
+        self._factory = factory
 
-        def open_checked(stream: Stream) -> StreamHandler:
-            error = self.diverted(stream)
-            if error is not None:
-                stream.close(error)
+    def open(self, stream: Stream) -> StreamHandler:
+        """Step 1: send the caller to another member if necessary, and let the guard identify it."""
+        error = self._gate.diversion_error(stream)
+        if error is not None:
+            stream.close(error)
+            return _Refused()
+        guard = self._gate.rules.guard
+        if guard is not None and guard.is_on:
+            return guard.open(stream, self._audit)
+        return self._audit(stream)
+
+    def _audit(self, stream: Stream) -> StreamHandler:
+        """Step 2: let the method's audit observe the stream."""
+        audit = self._gate.audit
+        if audit is None:
+            return self._start_handler(stream)
+        return audit.open(stream, self._start_handler)
+
+    def _start_handler(self, stream: Stream) -> StreamHandler:
+        """Step 3: count the stream against its caller's limit, and start what must last until the stream closes."""
+        rules = self._gate.rules
+        method = self._gate.method
+        with ExitStack() as cleanup:
+            try:
+                cleanup.enter_context(rules.open_stream(method, stream))
+            except KvError as error:
+                stream.close(error.fresh())
                 return _Refused()
-            guard = self.rules.guard
-            if guard is not None and guard.is_on:
-                return guard.open(stream, open_audited)
-            return open_audited(stream)
-
-        return open_checked
+            if rules.diversion is not None:
+                cleanup.enter_context(rules.diversion.watching(method, stream, stream.close))
+            if stream.text(HEARTBEATS):  # the client has requested them in its metadata
+                heartbeats = asyncio.create_task(_send_heartbeats(stream))
+                cleanup.callback(heartbeats.cancel)
+            return _HandlerWithCleanup(self._factory(stream), cleanup.pop_all())
 
 
 async def _send_heartbeats(stream: Stream) -> None:
@@ -182,7 +194,7 @@ async def _send_heartbeats(stream: Stream) -> None:
 
 @final
 class _HandlerWithCleanup:
-    """Wraps a stream's handler, and exits the context of `Rules.open_stream` when the stream closes."""
+    """Wraps a stream's handler, and exits the contexts in `stack` when the stream closes."""
 
     __slots__ = ("_handler", "_stack", "drained", "half_closed", "received")
 
@@ -228,17 +240,17 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
     limiter = gate.rules.limiter
     if limiter is not None and not is_inner:
         calls = limiter.admit(
-            gate.method, calls, lambda held_calls: _deliver_admitted(held_calls, handler, gate, counts)
+            gate.method, calls, lambda postponed: _deliver_within_rate(postponed, handler, gate, counts)
         )
         if not calls:
             return
-    _deliver_admitted(calls, handler, gate, counts)
+    _deliver_within_rate(calls, handler, gate, counts)
 
 
-def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
+def _deliver_within_rate(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
     if counts.seconds is not None:
-        answered = _start_measuring(counts.seconds)
-        calls = [WatchedCall(call, answered) for call in calls]
+        record_duration = _start_measuring(counts.seconds)
+        calls = [WatchedCall(call, record_duration) for call in calls]
     if gate.rules.watched is not None:
         calls = gate.rules.watched(gate.method, calls)
 
@@ -250,7 +262,7 @@ def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, count
 
     diversion = gate.rules.diversion
     if diversion is not None and diversion.is_on:
-        calls = [call for call in calls if not _divert(call, gate)]
+        calls = _fail_diverted(calls, gate)
     guard = gate.rules.guard
     if guard is not None and guard.is_on:
         calls = guard.admit(gate.method, calls, handler)
@@ -263,12 +275,16 @@ def _start_measuring(seconds: Histogram) -> Callable[[KvError | None], None]:
     return lambda _: seconds.observe(seconds.now() - began)
 
 
-def _divert(call: Call, gate: Gate) -> bool:
-    """Fail the call if it should go to another member, and return whether it should."""
-    error = gate.diverted(call, call.request)
-    if error is not None:
-        call.fail(error)
-    return error is not None
+def _fail_diverted(calls: list[Call], gate: Gate) -> list[Call]:
+    """Fail the calls that should go to another member, and return the others."""
+    remaining = []
+    for call in calls:
+        error = gate.diversion_error(call, call.request)
+        if error is None:
+            remaining.append(call)
+        else:
+            call.fail(error)
+    return remaining
 
 
 def handle(calls: list[Call], handler: CallHandler) -> None:

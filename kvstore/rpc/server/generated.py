@@ -55,38 +55,39 @@ class GeneratedMethod:
         self._gate = gate
         self._parse = handler.request_deserializer
         self._serialize = handler.response_serializer
-        self._behaviour = behaviour_of(handler)
+        self._servicer_method = behaviour_of(handler)
         # Unimplemented methods are plain functions of the generated base class. Implemented ones are async.
-        self._implemented = inspect.iscoroutinefunction(self._behaviour) or inspect.isasyncgenfunction(self._behaviour)
+        is_coroutine = inspect.iscoroutinefunction(self._servicer_method)
+        self._is_implemented = is_coroutine or inspect.isasyncgenfunction(self._servicer_method)
 
     def wrapped(self, handler: Any) -> MethodHandler:
         """Return a handler that takes and returns bytes, to be registered in place of `handler`."""
-        if not self._implemented:
+        if not self._is_implemented:
             if handler.request_streaming or handler.response_streaming:
                 return grpc.stream_stream_rpc_method_handler(self._unimplemented)
             return grpc.unary_unary_rpc_method_handler(self._unimplemented)
 
         if handler.request_streaming:
             assert handler.response_streaming, f"{self._path}: no service of ours has a client stream"
-            return grpc.stream_stream_rpc_method_handler(self._stream)
+            return grpc.stream_stream_rpc_method_handler(self._serve_stream)
         if handler.response_streaming:
-            return grpc.unary_stream_rpc_method_handler(self._stream)
-        return grpc.unary_unary_rpc_method_handler(self._unary_unary)
+            return grpc.unary_stream_rpc_method_handler(self._serve_stream)
+        return grpc.unary_unary_rpc_method_handler(self._serve_unary_timed)
 
-    async def _unary_unary(self, request: bytes, context: Any) -> bytes:
+    async def _serve_unary_timed(self, request: bytes, context: Any) -> bytes:
         if self._counts.seconds is None:
-            return await self._answer(request, context)
+            return await self._serve_unary(request, context)
         with self._counts.seconds.time():
-            return await self._answer(request, context)
+            return await self._serve_unary(request, context)
 
-    async def _answer(self, request: bytes, context: Any) -> bytes:
+    async def _serve_unary(self, request: bytes, context: Any) -> bytes:
         self._counts.started += 1
         event = None
         try:
             if self._gate.audit is not None:
                 event = self._gate.audit.begin(ContextCaller(context), request)
             await self._admit(request, context)
-            message = await self._behaviour(self._parse(request), context)
+            message = await self._servicer_method(self._parse(request), context)
             response: bytes = self._serialize(message)
         except Exception as error:
             await self._abort_with(context, error, event)
@@ -96,7 +97,7 @@ class GeneratedMethod:
         self._record_outcome(event, error=None, response=response)
         return response
 
-    async def _stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+    async def _serve_stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         """Serve a method that streams its responses. `request` is one message or a stream of messages."""
         self._counts.started += 1
         unary_request = b""  # stays empty for a request stream, which is admitted before its first message
@@ -125,7 +126,7 @@ class GeneratedMethod:
         self._record_outcome(event, error=None)
 
     def _responses(self, request: Any, context: Any) -> AsyncGenerator[Any, None]:
-        responses: AsyncGenerator[Any, None] = self._behaviour(request, context)
+        responses: AsyncGenerator[Any, None] = self._servicer_method(request, context)
         diversion = self._gate.rules.diversion
         if diversion is None or not diversion.ends(self._path):
             return responses
@@ -139,12 +140,12 @@ class GeneratedMethod:
 
         def close(error: KvError) -> None:
             errors.append(error)
-            wait.reschedule(0)  # makes the timeout below expire now, which interrupts the wait
+            interrupt.reschedule(0)  # makes the timeout below expire now, which interrupts the wait
 
         async with aclosing(responses):
             while True:
                 try:
-                    async with asyncio.timeout(None) as wait:
+                    async with asyncio.timeout(None) as interrupt:
                         with diversion.watching(self._path, caller, close):
                             response = await anext(responses)
                 except StopAsyncIteration:
@@ -164,8 +165,8 @@ class GeneratedMethod:
         """Check the rate limit, the method's availability and the caller's permissions. Raises KvError."""
         limiter = self._gate.rules.limiter
         if limiter is not None:
-            await limiter.check(self._path, ContextCaller(context), context.time_remaining())
-        refused = self._gate.refusal() or self._gate.diverted(ContextCaller(context), request)
+            await limiter.admit_or_raise(self._path, ContextCaller(context), context.time_remaining())
+        refused = self._gate.refusal() or self._gate.diversion_error(ContextCaller(context), request)
         if refused is not None:
             raise refused.fresh()
         guard = self._gate.rules.guard

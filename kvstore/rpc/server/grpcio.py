@@ -211,7 +211,7 @@ class StreamMethod:
     async def _write(self, stream: LocalStream, requests: AsyncIterator[bytes], context: Any) -> None:
         self._streams.add(stream)
         try:
-            async with aclosing(stream.answers(requests)) as responses:
+            async with aclosing(stream.run(requests)) as responses:
                 async for response in responses:
                     await context.write(response)
         finally:

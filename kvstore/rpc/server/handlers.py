@@ -19,10 +19,18 @@ from kvstore.errors import Code, KvError
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED
 from kvstore.rpc.server.generated import behaviour_of
-from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request, failure
+from kvstore.rpc.server.request_parsing import (
+    CUT_MESSAGE,
+    NO_MESSAGE,
+    NO_TIMEOUT,
+    SECOND_MESSAGE,
+    RequestHead,
+    failure_response,
+)
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire import metadata
-from kvstore.rpc.wire.framing import Deframer, frame, head_of
+from kvstore.rpc.wire.deadlines import NO_BUCKET
+from kvstore.rpc.wire.framing import Deframer, frame, prefix_of
 from kvstore.rpc.wire.metadata import Headers
 
 log = structlog.get_logger(__name__)
@@ -40,7 +48,7 @@ class HandlerMethod(Method):
         self.is_stream = handler.request_streaming or handler.response_streaming
         self.behaviour = behaviour_of(handler)  # grpc's term for the function that serves the call
 
-    def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
+    def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream:
         if self.is_stream:
             session.streams_begun += 1
         return HandlerStream(self, session, stream_id, request)
@@ -50,36 +58,36 @@ class HandlerMethod(Method):
 class HandlerStream(ServerStream):
     """One call of a handler."""
 
-    def __init__(self, method: HandlerMethod, session: ServerSession, stream_id: int, head: Request) -> None:
+    def __init__(self, method: HandlerMethod, session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self.method = method
         self.head = head
         self.session = session
-        self.has_head = False  # the response's headers have been sent
-        self.is_gone = False  # the client has reset the stream, or the connection is closed
-        self.is_ended = False  # the status has been sent
-        self.callbacks: list[Callable[[], None]] = []  # called when the call finishes
-        self.taker: Callable[[bytes], bool] | None = None  # see `ServicerContext.offer_to`
+        self.has_sent_headers = False
+        self.is_closed = False  # the HTTP/2 stream is closed, so nothing more can be sent
+        self.is_ended = False  # the call is over: its status is queued, or the stream has closed without one
+        self.done_callbacks: list[Callable[[], None]] = []
+        self.consumer: Callable[[bytes], bool] | None = None  # see `ServicerContext.offer_to`
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
-        self._messages: deque[bytes] = deque()  # received, but not yet read by the handler
-        self._messages_bytes = 0
+        self._unread: deque[bytes] = deque()  # received, but not yet read by the handler
+        self._unread_bytes = 0
         self._half_closed = False  # the client has finished sending
         self._read_waiter: asyncio.Future[None] | None = None
         self._write_waiter: asyncio.Future[None] | None = None
         self._task: asyncio.Task[None] | None = None  # runs the handler; starts after a unary request is complete
-        self._grain = 0  # the timer bucket of the call's deadline, or 0 without a deadline
+        self._deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
 
         shared = session.shared
         shared.calls_open += 1
         self.deadline = head.deadline(shared.loop)
         if self.deadline != NO_TIMEOUT:
-            self._grain = shared.deadlines.add(self, self.deadline)
+            self._deadline_bucket = shared.deadlines.add(self, self.deadline)
         if method.handler.request_streaming:
-            self._start()
+            self._start_handler()
 
     # ServerStream
 
-    def data(self, data: bytes, is_last: bool) -> None:
+    def on_data(self, data: bytes, is_last: bool) -> None:
         if self.is_ended:
             return
 
@@ -89,13 +97,14 @@ class HandlerStream(ServerStream):
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
 
-            if self._task is None and not is_last:
+            is_unfinished_unary_request = self._task is None and not is_last
+            if is_unfinished_unary_request:
                 # Even a complete unary request stays buffered until its stream ends, so it counts as an upload.
-                complete_bytes = self._messages_bytes + sum(map(len, messages))
-                self.session.hold(self._stream_id, self._deframer.memory_bytes + complete_bytes)
+                complete_bytes = self._unread_bytes + sum(map(len, messages))
+                self.session.set_upload_bytes(self._stream_id, self._deframer.memory_bytes + complete_bytes)
             elif self._deframer.buffered_bytes or self.session.uploads:
                 # Count an incomplete message as an upload, or release one that was counted before.
-                self.session.hold(self._stream_id, self._deframer.memory_bytes)
+                self.session.set_upload_bytes(self._stream_id, self._deframer.memory_bytes)
 
             may_be_offered = len(messages) == 1 and not is_last
             if may_be_offered and self._offer(messages[0]):
@@ -106,28 +115,28 @@ class HandlerStream(ServerStream):
             return
 
         if not self.method.handler.request_streaming and self._half_closed:
-            if not self._messages:
+            if not self._unread:
                 self.stop(NO_MESSAGE)
             elif self._task is None:
-                self._start()
+                self._start_handler()
         if self._read_waiter is not None and not self._read_waiter.done():
             self._read_waiter.set_result(None)
 
     def _offer(self, message: bytes) -> bool:
-        """Offer a message to `taker`, and return whether it took the message.
+        """Offer a message to `consumer`, and return whether it took the message.
 
         The offer is made only while the handler is waiting to read, so that messages stay in order.
         """
         if self._read_waiter is None or self._read_waiter.done():
             return False
-        return self.taker is not None and self.taker(message)
+        return self.consumer is not None and self.consumer(message)
 
     def _enqueue(self, messages: list[bytes]) -> None:
-        self._messages.extend(messages)
-        self._messages_bytes += sum(map(len, messages))
-        if len(self._messages) > 1 and not self.method.handler.request_streaming:
+        self._unread.extend(messages)
+        self._unread_bytes += sum(map(len, messages))
+        if len(self._unread) > 1 and not self.method.handler.request_streaming:
             raise SECOND_MESSAGE.fresh()
-        if self._messages_bytes > self.session.shared.options.stream_unread_bytes_max:
+        if self._unread_bytes > self.session.shared.options.stream_unread_bytes_max:
             raise KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is sending faster than the handler reads")
 
     def drained(self) -> None:
@@ -135,7 +144,7 @@ class HandlerStream(ServerStream):
             self._write_waiter.set_result(None)
 
     def closed(self) -> None:
-        self.is_gone = True
+        self.is_closed = True
         if not self.is_ended:
             self._mark_ended()
         if self._task is not None:
@@ -153,21 +162,21 @@ class HandlerStream(ServerStream):
 
     async def read(self) -> Any:
         """Return the next deserialized message, or EOF after the last one."""
-        while not self._messages:
-            if self._half_closed or self.is_gone:
+        while not self._unread:
+            if self._half_closed or self.is_closed:
                 return EOF
             self._read_waiter = asyncio.get_running_loop().create_future()
             await self._read_waiter
 
-        message = self._messages.popleft()
-        self._messages_bytes -= len(message)
+        message = self._unread.popleft()
+        self._unread_bytes -= len(message)
         deserializer = self.method.handler.request_deserializer
         return message if deserializer is None else deserializer(message)
 
     async def write(self, message: Any) -> None:
         self._send(message)
         session = self.session
-        while not self.is_gone and session.outbox.queued(self._stream_id) > WRITE_AHEAD_BYTES:
+        while not self.is_closed and session.outbox.queued_bytes_of(self._stream_id) > WRITE_AHEAD_BYTES:
             self._write_waiter = session.shared.loop.create_future()
             session.watch_queue(self._stream_id, self)
             await self._write_waiter
@@ -175,57 +184,57 @@ class HandlerStream(ServerStream):
     def _send(self, message: Any) -> None:
         serializer = self.method.handler.response_serializer
         body = message if serializer is None else serializer(message)
-        self.send_head()
+        self.send_headers()
         outbox = self.session.outbox
         if len(body) > WRITE_AHEAD_BYTES:
             # Joining a large message with its length prefix would double its memory.
-            outbox.data(self._stream_id, head_of(body))
-            outbox.data(self._stream_id, body)
+            outbox.send_data(self._stream_id, prefix_of(body))
+            outbox.send_data(self._stream_id, body)
         else:
-            outbox.data(self._stream_id, frame(body))
-        self.session.touch()
+            outbox.send_data(self._stream_id, frame(body))
+        self.session.schedule_flush()
 
-    def send_head(self, initial: Headers = ()) -> None:
+    def send_headers(self, initial: Headers = ()) -> None:
         """Send the response headers, unless they have been sent already."""
-        if not self.has_head:
-            self.has_head = True
-            self.session.outbox.begin(self._stream_id, (*RESPONSE, *initial))
-            self.session.touch()
+        if not self.has_sent_headers:
+            self.has_sent_headers = True
+            self.session.outbox.send_headers(self._stream_id, (*RESPONSE, *initial))
+            self.session.schedule_flush()
 
-    def finish(self, error: KvError | None, trailing: Headers = ()) -> None:
+    def finish(self, error: KvError | None, trailers: Headers = ()) -> None:
         """Send the status. Only the first one counts."""
         if self.is_ended:
             return
         self._mark_ended()
-        if self.is_gone:
+        if self.is_closed:
             return
 
         session = self.session
         stream_id = self._stream_id
-        if self.has_head:
+        if self.has_sent_headers:
             status = OK if error is None else tuple(metadata.status_headers(error))
         else:
             # A trailers-only response has the HTTP headers and the status in one block.
-            status = (*RESPONSE, *OK) if error is None else failure(error)
-        session.outbox.end(stream_id, (*status, *trailing))
-        session.touch()
+            status = (*RESPONSE, *OK) if error is None else failure_response(error)
+        session.outbox.end_stream(stream_id, (*status, *trailers))
+        session.schedule_flush()
 
     def _mark_ended(self) -> None:
         """Release the call's deadline and buffers, and run its done callbacks."""
         self.is_ended = True
         shared = self.session.shared
         shared.calls_open -= 1
-        shared.deadlines.remove(self, self._grain)
-        self._messages.clear()
+        shared.deadlines.remove(self, self._deadline_bucket)
+        self._unread.clear()
         self._deframer.discard()
-        callbacks = self.callbacks
-        self.callbacks = []
-        for callback in callbacks:
+        done_callbacks = self.done_callbacks
+        self.done_callbacks = []
+        for callback in done_callbacks:
             callback()
 
     # The task
 
-    def _start(self) -> None:
+    def _start_handler(self) -> None:
         self._task = self.session.shared.loop.create_task(self._run())
 
     async def _run(self) -> None:
@@ -234,22 +243,22 @@ class HandlerStream(ServerStream):
         context = ServicerContext(self)
         try:
             await self._call_handler(context)
-            self.finish(context.error(), context.trailing)
+            self.finish(context.error(), context.trailers)
         except grpc.aio.AbortError:
-            self.finish(context.error(), context.trailing)
+            self.finish(context.error(), context.trailers)
         except asyncio.CancelledError:
-            if not self.is_gone and not self.is_ended:
+            if not self.is_closed and not self.is_ended:
                 self.finish(KvError(Code.CANCELLED, "the call was cancelled by its handler"))
             raise
         except KvError as error:
-            self.finish(error, context.trailing)
+            self.finish(error, context.trailers)
         except Exception as error:  # a bug in a handler must not leave its caller waiting
             if self.is_ended:
                 return
             log.exception("handler failed", method=self.method.path)
             status = context.error()
             code = Code.UNKNOWN if status is None else status.code
-            self.finish(KvError(code, f"Unexpected {type(error)}: {error}"), context.trailing)
+            self.finish(KvError(code, f"Unexpected {type(error)}: {error}"), context.trailers)
 
     async def _call_handler(self, context: "ServicerContext") -> None:
         """Call the handler, and send what it returns or yields."""
@@ -262,7 +271,7 @@ class HandlerStream(ServerStream):
             else:  # the handler uses context.write
                 await result
             if context.error() is None:
-                self.send_head()
+                self.send_headers()
             return
 
         if inspect.isawaitable(result):
@@ -286,18 +295,18 @@ class ServicerContext:
     """Implements the interface of grpc.aio's ServicerContext."""
 
     def __init__(self, stream: HandlerStream) -> None:
-        self.trailing: Headers = ()
+        self.trailers: Headers = ()
         self._stream = stream
         self._code: Any = None  # a grpc.StatusCode, or whatever `set_code` was given
         self._details = ""
         self._is_aborted = False
 
-    def offer_to(self, taker: Callable[[bytes], bool]) -> None:
-        """Pass each message directly to the callback `taker`, so that no task has to wake up. grpc.aio lacks this.
+    def offer_to(self, consumer: Callable[[bytes], bool]) -> None:
+        """Pass each message directly to `consumer`, so that no task has to wake up. grpc.aio lacks this.
 
-        If `taker` returns False, the handler reads the message as usual.
+        If `consumer` returns False, the handler reads the message as usual.
         """
-        self._stream.taker = taker
+        self._stream.consumer = consumer
 
     def slow_down(self) -> None:
         """See `Rpc.slow_down`. grpc.aio has no such method."""
@@ -332,7 +341,7 @@ class ServicerContext:
         return max(0.0, deadline - asyncio.get_running_loop().time())
 
     def cancelled(self) -> bool:
-        return self._stream.is_gone
+        return self._stream.is_closed
 
     def done(self) -> bool:
         return self._stream.is_ended
@@ -341,7 +350,7 @@ class ServicerContext:
         return not self._stream.is_ended
 
     def add_done_callback(self, callback: Callable[["ServicerContext"], None]) -> None:
-        self._stream.callbacks.append(lambda: callback(self))
+        self._stream.done_callbacks.append(lambda: callback(self))
 
     # Messages
 
@@ -357,15 +366,15 @@ class ServicerContext:
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
         self._check_active()
-        if self._stream.has_head:
+        if self._stream.has_sent_headers:
             raise grpc.aio.UsageError("Send initial metadata failed: already sent")
-        self._stream.send_head(metadata.encode(initial_metadata))
+        self._stream.send_headers(metadata.encode(initial_metadata))
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
-        self.trailing = metadata.encode(trailing_metadata)
+        self.trailers = metadata.encode(trailing_metadata)
 
     def trailing_metadata(self) -> metadata.Metadata:
-        return metadata.decode(self.trailing)
+        return metadata.decode(self.trailers)
 
     def set_code(self, code: Any) -> None:
         self._code = code
@@ -397,7 +406,7 @@ class ServicerContext:
             self.set_trailing_metadata(trailing_metadata)
         if self.error() is None:
             self._code = grpc.StatusCode.UNKNOWN  # an abort is never a success, whatever its code says
-        self._stream.finish(self.error(), self.trailing)
+        self._stream.finish(self.error(), self.trailers)
         raise grpc.aio.AbortError("Locally aborted.")
 
     async def abort_with_status(self, status: Any) -> NoReturn:

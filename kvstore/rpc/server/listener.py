@@ -19,7 +19,7 @@ from kvstore.rpc.server.accepting import BACKLOG, Listener
 from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
-from kvstore.rpc.server.session import Method, Shared
+from kvstore.rpc.server.session import Method, ServerState
 from kvstore.rpc.server.sockets import listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import LiveTls, ServerTls
@@ -38,7 +38,7 @@ class _Details(grpc.HandlerCallDetails):
 class Server:
     def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS) -> None:
         """Call this on the loop that will run the server."""
-        self.shared = Shared(options, self._find_method)
+        self.shared = ServerState(options, self._find_method)
         self._options = options
         self._callers = callers
         self._loop = self.shared.loop
@@ -189,7 +189,7 @@ class Server:
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         now = self._loop.time()
         for session in list(self.shared.sessions):
-            session.poll(now)
+            session.abort_if_unreachable(now)
 
 
 async def _not_found(_: Any, context: Any) -> NoReturn:

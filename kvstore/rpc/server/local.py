@@ -112,7 +112,7 @@ class LocalStream(_FromOrigin, Stream):
         self._counts = counts
         self._queue: deque[bytes] = deque()
         self._budget = budget
-        self._backlog = Backlog(budget, self._abort)  # counts the queue against the memory budget
+        self._backlog = Backlog(budget, self._drop_to_free_memory)  # counts the queue against the memory budget
         self._changed = asyncio.Event()  # set when a message is queued or the stream closes
         self._is_ended = False
         self._error: KvError | None = None
@@ -130,7 +130,7 @@ class LocalStream(_FromOrigin, Stream):
             self._changed.set()
             self._budget.enforce_ceiling()
 
-    def _abort(self) -> None:
+    def _drop_to_free_memory(self) -> None:
         """Drop the queued messages and fail the stream."""
         self._queue.clear()
         self.close()
@@ -142,7 +142,7 @@ class LocalStream(_FromOrigin, Stream):
             self._error = error
             self._changed.set()
 
-    async def answers(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def run(self, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Pass the requests to the handler, and yield its responses. Raises the error that closes the stream.
 
         A response counts towards `queued_bytes` until the caller asks for the next one.
@@ -267,7 +267,7 @@ class LocalStreams(_Method):
         self._counts = counts
 
     def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
-        return self.open(origin).answers(requests)
+        return self.open(origin).run(requests)
 
     def open(self, origin: Origin) -> LocalStream:
         """Open a stream. Raises KvError if the method is refused."""

@@ -4,18 +4,21 @@ A refusal costs almost as much as a small request, so refusing alone would prote
 
 1. A call above the rate is refused at once, with a time to retry.
 2. If a client is refused often, its refusals are delayed. This slows down a client that waits for responses. Its
-   connection is still read as usual, because it also carries lease renewals. Meanwhile the calls that are within its
-   rate are held until another client calls the same method, and then share that call's log entry or read round. These
-   calls arrive evenly spaced, so without holding each would need its own log entry and delay the other clients.
+   connection is still read as usual, because it also carries lease renewals.
 3. If a client keeps sending while thousands of its refusals are delayed, its connections are read slowly
    (slow_reading.py).
 
 The messages of streams cannot be refused, so only the third stage applies to them.
+
+From the second stage on, even the admitted calls of a client may be postponed briefly. A client that floods the server
+at a limit of 1,000 puts a second gets one put admitted every millisecond. Each of these would need a log entry of its
+own, and so delay the other clients. They therefore wait until another client's put arrives, and share its log entry.
+If none arrives, they proceed together after POSTPONE_SECONDS, or when POSTPONED_MAX of them are waiting.
 """
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol, final
 
 from kvstore.errors import KvError, rate_limited
@@ -29,9 +32,9 @@ DELAYED_MAX: Final = 2_000  # maximum number of delayed refusals per client
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # stage 3 ends after the client has stayed within PROMPT_REFUSALS for this long
-# Maximum time to hold an admitted call from a flooding client, so that it can be batched with another client's call.
-HOLD_SECONDS: Final = 0.1
-HELD_MAX: Final = 16  # maximum calls held per method; more would slow down the call that they are batched with
+# How long an admitted call of a flooding client may wait to be batched with another client's call.
+POSTPONE_SECONDS: Final = 0.1
+POSTPONED_MAX: Final = 16  # calls per method; more would slow down the call that they are batched with
 
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
 _GOLDEN_RATIO: Final = 0.6180339887  # spreads the delays, since its multiples modulo 1 are evenly distributed
@@ -83,13 +86,13 @@ class _Bucket:
 
 @final
 class _Client:
-    __slots__ = ("calls", "delayed", "messages", "refusals", "retry_at", "slow_reading_until")
+    __slots__ = ("calls", "delayed_refusals", "messages", "prompt_refusals", "retry_at", "slow_reading_until")
 
     def __init__(self) -> None:
         self.calls = _Bucket()
         self.messages = _Bucket()
-        self.refusals = _Bucket()  # limits the refusals that are sent without a delay
-        self.delayed = 0  # refusals that are waiting to be sent
+        self.prompt_refusals = _Bucket()  # limits the refusals that are sent without a delay
+        self.delayed_refusals = 0  # refusals that are waiting to be sent
         self.retry_at = 0.0  # the earliest retry time that the next refusal may suggest
         self.slow_reading_until = 0.0
 
@@ -100,11 +103,11 @@ class _Client:
     def is_flooding(self, limit: Limit) -> bool:
         """Whether the client is flooding: it has delayed refusals, and its token bucket is nearly empty.
 
-        The calls of such a client can be held back briefly without lowering its rate.
+        The calls of such a client can be postponed briefly without lowering its rate.
         """
-        return self.delayed > 0 and self.calls.tokens < limit.per_second * HOLD_SECONDS
+        return self.delayed_refusals > 0 and self.calls.tokens < limit.per_second * POSTPONE_SECONDS
 
-    def error(self, limit: Limit, now: float) -> KvError:
+    def next_refusal(self, limit: Limit, now: float) -> KvError:
         """Return a rate limit error. Retry times are staggered, so that the retries do not all arrive at once."""
         next_token = self.calls.refilled_at + (1 - self.calls.tokens) / limit.per_second
         earliest = max(self.retry_at, next_token, now)
@@ -115,7 +118,15 @@ class _Client:
         return rate_limited(reason, retry_ms)
 
 
-class _HeldCalls(NamedTuple):
+def _spread_delays() -> Iterator[float]:
+    """Yield delays between half of DELAY_SECONDS_MAX and all of it, so that a burst is not retried all at once."""
+    fraction = 0.0
+    while True:
+        fraction = (fraction + _GOLDEN_RATIO) % 1
+        yield DELAY_SECONDS_MAX * (1 + fraction) / 2
+
+
+class _PostponedCalls(NamedTuple):
     """Calls from flooding clients that wait to be batched with another client's call."""
 
     calls: list[Call]
@@ -130,9 +141,9 @@ class RateLimiter:
         self._now = now
         self._clients: dict[str, _Client] = {}
         self._prune_threshold = _CLIENTS_MIN
-        self._delayed = 0  # the delayed refusals of all clients
-        self._phase = 0.0  # where the last delay lies between the shortest (0) and the longest (1)
-        self._held: dict[str, _HeldCalls] = {}  # by method
+        self._delayed_refusals = 0  # of all clients
+        self._delays = _spread_delays()
+        self._postponed: dict[str, _PostponedCalls] = {}  # by method
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
         """Return the calls that may proceed now. The others are refused, or are passed to `proceed` later."""
@@ -143,44 +154,44 @@ class RateLimiter:
                 admitted.append(call)
                 continue
 
-            client = self._client(limit)
+            client = self._get_or_add_client(limit)
             seconds_left = call.time_remaining
-            can_wait = seconds_left is None or seconds_left > 2 * HOLD_SECONDS
+            can_wait = seconds_left is None or seconds_left > 2 * POSTPONE_SECONDS
             if not self._admit_or_refuse(client, limit, call, seconds_left, call.fail):
                 call.request = b""  # frees the request, which may be large
             elif can_wait and client.is_flooding(limit):
-                self._hold(method, call, proceed)
+                self._postpone(method, call, proceed)
             else:
                 admitted.append(call)
 
-        if method in self._held:
-            is_full = len(self._held[method].calls) >= HELD_MAX
+        if method in self._postponed:
+            is_full = len(self._postponed[method].calls) >= POSTPONED_MAX
             if admitted or is_full:
-                admitted += self._release(method)
+                admitted += self._take_postponed(method)
         return admitted
 
-    def _hold(self, method: str, call: Call, proceed: CallHandler) -> None:
-        def release_alone() -> None:
-            if calls := self._release(method):
+    def _postpone(self, method: str, call: Call, proceed: CallHandler) -> None:
+        def proceed_alone() -> None:
+            if calls := self._take_postponed(method):
                 proceed(calls)
 
-        if method not in self._held:
-            timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, release_alone)
-            self._held[method] = _HeldCalls([], timer)
-        self._held[method].calls.append(call)
+        if method not in self._postponed:
+            timer = asyncio.get_running_loop().call_later(POSTPONE_SECONDS, proceed_alone)
+            self._postponed[method] = _PostponedCalls([], timer)
+        self._postponed[method].calls.append(call)
 
-    def _release(self, method: str) -> list[Call]:
-        calls, timer = self._held.pop(method)
+    def _take_postponed(self, method: str) -> list[Call]:
+        calls, timer = self._postponed.pop(method)
         timer.cancel()
         return [call for call in calls if not call.cancelled]
 
-    async def check(self, method: str, sender: Sender, time_remaining: float | None) -> None:
+    async def admit_or_raise(self, method: str, sender: Sender, time_remaining: float | None) -> None:
         """Admit a call to a generated servicer. Raises KvError."""
         limit = self._policy.of_calls(method, sender)
         if limit is None:
             return
         refusal: asyncio.Queue[KvError] = asyncio.Queue()  # receives the error, possibly after a delay
-        if not self._admit_or_refuse(self._client(limit), limit, sender, time_remaining, refusal.put_nowait):
+        if not self._admit_or_refuse(self._get_or_add_client(limit), limit, sender, time_remaining, refusal.put_nowait):
             raise await refusal.get()
 
     def received(self, sender: Sender, messages: int) -> None:
@@ -188,7 +199,7 @@ class RateLimiter:
         limit = self._policy.of_messages(sender)
         if limit is None:
             return
-        bucket = self._client(limit).messages
+        bucket = self._get_or_add_client(limit).messages
         if not bucket.take(messages, limit.per_second, self._now()):
             sender.slow_down()
 
@@ -206,38 +217,34 @@ class RateLimiter:
             return True
 
         self._policy.refused(sender)
-        is_prompt = client.refusals.take(1, PROMPT_REFUSALS, now)
-        delay = 0.0 if is_prompt else self._choose_delay(client, sender, now)
+        delay = 0.0
+        is_prompt = client.prompt_refusals.take(1, PROMPT_REFUSALS, now)
+        if not is_prompt:
+            has_room_to_delay = client.delayed_refusals < DELAYED_MAX and self._delayed_refusals < ALL_DELAYED_MAX
+            if not has_room_to_delay or now < client.slow_reading_until:  # stage 3 begins or goes on
+                client.slow_reading_until = now + FLOOD_SECONDS
+                sender.slow_down()
+            next_delay = next(self._delays)
+            if has_room_to_delay:  # stage 2
+                delay = next_delay
+
         if time_remaining is not None:
             # Refuse before the deadline, since a timeout would not tell the client that the call had no effect.
             delay = min(delay, time_remaining / 2)
         if delay:
-            client.delayed += 1
-            self._delayed += 1
+            client.delayed_refusals += 1
+            self._delayed_refusals += 1
             asyncio.get_running_loop().call_later(delay, self._refuse_delayed, client, limit, refuse)
         else:
-            refuse(client.error(limit, now))
+            refuse(client.next_refusal(limit, now))
         return False
 
-    def _choose_delay(self, client: _Client, sender: Sender, now: float) -> float:
-        """Return how long to delay a refusal. If too many are delayed already, slow the connection and return 0.
-
-        Delays vary between half of DELAY_SECONDS_MAX and all of it, so that a burst of calls is not retried all at
-        once.
-        """
-        is_full = client.delayed >= DELAYED_MAX or self._delayed >= ALL_DELAYED_MAX
-        if is_full or now < client.slow_reading_until:
-            client.slow_reading_until = now + FLOOD_SECONDS
-            sender.slow_down()
-        self._phase = (self._phase + _GOLDEN_RATIO) % 1
-        return 0.0 if is_full else DELAY_SECONDS_MAX * (1 + self._phase) / 2
-
     def _refuse_delayed(self, client: _Client, limit: Limit, refuse: Callable[[KvError], None]) -> None:
-        client.delayed -= 1
-        self._delayed -= 1
-        refuse(client.error(limit, self._now()))
+        client.delayed_refusals -= 1
+        self._delayed_refusals -= 1
+        refuse(client.next_refusal(limit, self._now()))
 
-    def _client(self, limit: Limit) -> _Client:
+    def _get_or_add_client(self, limit: Limit) -> _Client:
         client = self._clients.get(limit.client)
         if client is None:
             if len(self._clients) >= self._prune_threshold:

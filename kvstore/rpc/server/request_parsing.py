@@ -4,7 +4,7 @@ This is one step on a request's way from the socket to a service:
 
     http2/connection.py    bytes -> HTTP/2 frames
     http2/headers.py       header block -> header list
-    request_parsing.py     header list -> Request (metadata, timeout, encoding), or a refusal
+    request_parsing.py     header list -> RequestHead (metadata, timeout, encoding), or a refusal
     session.py             path -> method
     wire/framing.py        DATA frames -> messages
     generated.py           message -> protobuf object (fast-path services get the bytes and parse them themselves)
@@ -15,7 +15,7 @@ from typing import Final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError, retry_after
-from kvstore.rpc.http2.headers import KEY, Fields
+from kvstore.rpc.http2.headers import IDEMPOTENCY_HEADER, SharedFields
 from kvstore.rpc.http2.outbox import RESPONSE
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import ACCEPTED, ENCODINGS, IDENTITY
@@ -29,14 +29,14 @@ API_VERSION: Final = b"client-api-version"  # Go's client sends it with each cal
 NO_TIMEOUT: Final = -1.0
 
 
-class Request:
+class RequestHead:
     """The parsed headers of a call."""
 
-    __slots__ = ("by_name", "encoding", "key", "listed", "timeout")
+    __slots__ = ("_shared_headers", "by_name", "encoding", "key", "timeout")
 
-    def __init__(self, fields: Fields, timeout: bytes | None, key: bytes) -> None:
+    def __init__(self, fields: SharedFields, timeout: bytes | None, key: bytes) -> None:
         """`timeout` is the value of the grpc-timeout header. Raises KvError if it is malformed."""
-        self.listed = fields.headers
+        self._shared_headers = fields.headers
         self.key = key  # the idempotency key, which `fields` lacks
         self.by_name = fields.by_name
         self.timeout = NO_TIMEOUT if timeout is None else metadata.decode_timeout(timeout)  # in seconds
@@ -44,7 +44,7 @@ class Request:
 
     @property
     def headers(self) -> Headers:
-        return (*self.listed, (KEY, self.key)) if self.key else self.listed
+        return (*self._shared_headers, (IDEMPOTENCY_HEADER, self.key)) if self.key else self._shared_headers
 
     def text(self, name: str) -> str:
         if self.key and name == IDEMPOTENCY_KEY:
@@ -57,7 +57,7 @@ class Request:
         return NO_TIMEOUT if self.timeout == NO_TIMEOUT else loop.time() + self.timeout
 
 
-def failure(error: KvError) -> Headers:
+def failure_response(error: KvError) -> Headers:
     """Return the trailers-only response for a failed call."""
     headers = (*RESPONSE, *metadata.status_headers(error))
     seconds = retry_after(error.message)
@@ -67,16 +67,16 @@ def failure(error: KvError) -> Headers:
     return (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
 
 
-def is_grpc(fields: Fields) -> bool:
+def is_grpc(fields: SharedFields) -> bool:
     return fields.by_name.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE)
 
 
-def refusal(fields: Fields, bytes_max: int) -> Headers | None:
+def refusal_response(fields: SharedFields, bytes_max: int) -> Headers | None:
     """Validate a request's headers. Return the response that refuses it, or None if it is valid."""
     by_name = fields.by_name
     if fields.size > bytes_max:
         text = f"grpc: received metadata size exceeds hard limit ({fields.size} vs. {bytes_max})"
-        return failure(KvError(Code.RESOURCE_EXHAUSTED, text))
+        return failure_response(KvError(Code.RESOURCE_EXHAUSTED, text))
     if by_name[b":method"] != b"POST":
         return ((b":status", b"405"), (b"allow", b"POST"))
     if not is_grpc(fields):
@@ -85,10 +85,10 @@ def refusal(fields: Fields, bytes_max: int) -> Headers | None:
     encoding = by_name.get(b"grpc-encoding", b"identity")
     if encoding not in ENCODINGS:
         text = f"grpc: Decompressor is not installed for grpc-encoding {encoding[:100].decode('latin-1')!r}"
-        return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
+        return (*failure_response(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
 
     try:
         by_name.get(API_VERSION, b"").decode()
     except UnicodeDecodeError:  # older versions of etcd crash on a version that is not UTF-8
-        return failure(INVALID_CLIENT_API_VERSION)
+        return failure_response(INVALID_CLIENT_API_VERSION)
     return None

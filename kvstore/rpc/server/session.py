@@ -1,10 +1,10 @@
 """The server side of one HTTP/2 connection: routes requests to methods and tracks the open streams.
 
-on_request -> Shared.method(path) -> method.open(...) -> a ServerStream in `streams`
-on_data    -> stream.data(...)
+on_request -> ServerState.find_method(path) -> method.open(...) -> a ServerStream in `streams`
+on_data    -> stream.on_data(...)
 on close   -> stream.closed()       exactly once for every stream
 
-Output is queued in `outbox`, and `touch` schedules a flush, which writes it at the end of the event loop iteration.
+Output is queued in `outbox`. A scheduled flush writes it at the end of the event loop iteration.
 """
 
 import asyncio
@@ -18,12 +18,13 @@ from typing import Final, final
 from kvstore.common.memory_budget import Backlog
 from kvstore.errors import UPLOAD_DROPPED, Code, KvError
 from kvstore.rpc.http2.connection import Connection
-from kvstore.rpc.http2.frames import Reason, Violation
-from kvstore.rpc.http2.headers import Head
+from kvstore.rpc.http2.frames import Violation
+from kvstore.rpc.http2.headers import CallHeaders
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.generated import common_name
 from kvstore.rpc.server.interface import Http1
-from kvstore.rpc.server.request_parsing import API_VERSION, Request, failure, is_grpc, refusal
+from kvstore.rpc.server.ping_limit import PingLimit
+from kvstore.rpc.server.request_parsing import API_VERSION, RequestHead, failure_response, is_grpc, refusal_response
 from kvstore.rpc.server.slow_reading import SlowReader, Turns
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.wire.deadlines import Deadlines
@@ -31,14 +32,12 @@ from kvstore.rpc.wire.metadata import Headers
 from kvstore.rpc.wire.session import KEEPALIVE, Flusher, Session
 
 FLUSH_BYTES_MAX: Final = 1 << 20  # maximum bytes per flush, so that a fast reader cannot monopolize the event loop
-UNKNOWN: Final = "unknown"  # the metrics label for a missing or implausible API version
+UNKNOWN_VERSION: Final = "unknown"  # the metrics label for a missing or implausible API version
 VERSIONS_MAX: Final = 100  # maximum number of distinct API versions counted, since clients may send anything
-PING_STRIKES_MAX: Final = 2  # number of consecutive early pings tolerated, as in gRPC's servers
-PONG_BYTES: Final = 17  # the size of a ping acknowledgement
-# How long to delay acknowledging a grpc-go bandwidth probe (a ping). grpc-go sends a probe after every response unless
-# one is outstanding, so prompt acknowledgements would double the system calls on both sides. The delay is harmless:
-# probes only tune the client's receive window, and are acknowledged at once if we have data queued.
-PROBE_SECONDS: Final = 0.2
+# How long to delay the acknowledgement of a bandwidth ping. grpc-go sends such a ping after every response unless one
+# is outstanding, so prompt acknowledgements would double the system calls on both sides. The delay is harmless: these
+# pings only tune the client's receive window, and are acknowledged at once if we have data queued.
+PING_ACK_DELAY_SECONDS: Final = 0.2
 STREAM_BYTES: Final = 4096  # approximate memory per stream, held until it closes and its trailers are read
 QUEUE_CHECK_CALLS: Final = 64  # number of calls between checks of a connection's unread responses
 
@@ -55,7 +54,7 @@ class ServerStream(ABC):
     __slots__ = ()
 
     @abstractmethod
-    def data(self, data: bytes, is_last: bool) -> None: ...
+    def on_data(self, data: bytes, is_last: bool) -> None: ...
 
     @abstractmethod
     def closed(self) -> None:
@@ -76,18 +75,18 @@ class Method(ABC):
     """The handler of a path."""
 
     @abstractmethod
-    def open(self, session: "ServerSession", stream_id: int, request: Request) -> ServerStream | None:
+    def open(self, session: "ServerSession", stream_id: int, request: RequestHead) -> ServerStream | None:
         """Return the handler of a new stream, or None after refusing the stream."""
 
 
 @final
-class Shared:
+class ServerState:
     """The state that all connections of a server share, including the set of connections."""
 
-    def __init__(self, options: ServerOptions, method: Callable[[bytes], Method]) -> None:
-        """`method` returns the handler of a path."""
+    def __init__(self, options: ServerOptions, find_method: Callable[[bytes], Method]) -> None:
+        """`find_method` returns the handler of a path."""
         self.options = options
-        self.method = method
+        self.find_method = find_method
         self.loop = asyncio.get_running_loop()
         self.flusher = Flusher(self.loop)
         self.deadlines = Deadlines(self.loop)
@@ -108,7 +107,7 @@ class Shared:
             self._idle = self.loop.create_future()
             await asyncio.wait([self._idle], timeout=seconds)
 
-    def check_idle(self) -> None:
+    def notify_if_idle(self) -> None:
         """Wake `wait_idle` if the last stream has closed."""
         if self._idle is None or self._idle.done():
             return
@@ -121,44 +120,41 @@ class Shared:
     def forget(self, session: "ServerSession") -> None:
         if session in self.sessions:
             del self.sessions[session]
-            session.add_versions(self._versions)
-        self.check_idle()
+            session.add_calls_by_version(self._versions)
+        self.notify_if_idle()
 
     def versions(self) -> Counter[tuple[str, str]]:
         """Return the number of calls by type (unary or stream) and by the API version that the client reports."""
         total = Counter(self._versions)
         for session in self.sessions:
-            session.add_versions(total)
+            session.add_calls_by_version(total)
         return total
 
 
 @final
 class ServerSession(Session):
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: ServerState) -> None:
         options = shared.options
         super().__init__(shared.flusher, options.keepalive_time_ms / 1000, options.keepalive_timeout_ms / 1000)
-        self.connection = Connection(options, shared.loop.time, self.touch)
+        self.connection = Connection(options, shared.loop.time, self.schedule_flush)
         self.outbox = self.connection.outbox
         self.shared = shared
         self.streams: dict[int, ServerStream] = {}
         self.uploads: dict[int, Backlog] = {}  # by stream ID, for the streams that hold an incomplete request
-        self.unanswered = 0  # fast-path unary calls in progress
+        self.unary_calls_open = 0  # fast-path unary calls in progress
         self.streams_begun = 0  # the number of streaming calls that have begun on this connection
-        self._awaiting_drain: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
-        # The headers of the previous call, with the method and Request derived from them. They are a cache: a client
-        # mostly repeats its headers, and the decoder then returns the same Head object.
-        self._last_head: Head | None = None
+        self._queue_watchers: dict[int, ServerStream] = {}  # streams to notify when their queue is empty
+        # The headers of the previous call, with the method and RequestHead derived from them. They are a cache: a
+        # client mostly repeats its headers, and the decoder then returns the same object.
+        self._last_headers: CallHeaders | None = None
         self._method: Method
-        self._request: Request
+        self._request: RequestHead
         self._common_name: str | None = None
         self._calls_begun = 0
-        self._strikes = 0  # consecutive pings that came too early
-        self._pinged_at = 0.0  # when the last ping arrived
-        self._pings = 0  # pings received on this connection
-        self._probe_grain = 0  # the timer bucket of the delayed probe acknowledgement, or 0
-        self._useful_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
+        self._ping_limit = PingLimit(options.ping_interval_min_ms / 1000)
+        self._is_ping_ack_scheduled = False
         self._liveness = TcpLiveness()
-        self._settled_bytes = -1  # the value of `sent_bytes` when TCP last had no unacknowledged data
+        self._acknowledged_bytes: int | None = None  # `sent_bytes` when TCP last had no unacknowledged data
         self._is_draining = False
         self._slow: SlowReader | None = None  # created when the client first floods the server
 
@@ -167,7 +163,7 @@ class ServerSession(Session):
     def receive(self, data: bytes) -> None:
         if self.is_closed:
             return
-        if self._slow is not None and self._slow.defers(data):
+        if self._slow is not None and self._slow.try_defer(data):
             return
 
         try:
@@ -175,147 +171,131 @@ class ServerSession(Session):
         except Violation as violation:
             self.connection.go_away(violation.reason, str(violation))
             self.flush()
-            if self.is_paused:  # the socket is full, and `close` would wait for the client to read
+            if self.is_socket_full:  # `close` would wait for the client to read
                 self.abort(str(violation))
             else:
                 self.close(str(violation))
             return
 
-        if self.connection.closed:
+        if self.connection.closed_streams:
             self._close_streams()
-        if self.outbox.has_more or self.connection.is_over:
-            self.touch()
+        if self.outbox.has_more or self.connection.is_finished:
+            self.schedule_flush()
 
     def send_all(self) -> None:
         """Write what the socket accepts, and then notify the streams that have closed or whose queues are empty."""
         connection = self.connection
         outbox = self.outbox
         if outbox.queued_bytes:
-            connection.answer_probe()
+            connection.acknowledge_bandwidth_ping()
 
-        has_room = not self.is_paused
+        has_room = not self.is_socket_full
         sent_bytes_max = self.sent_bytes + FLUSH_BYTES_MAX
         while has_room and outbox.has_more:
             if self.sent_bytes >= sent_bytes_max:
-                self.touch()  # the rest is written in the next event loop iteration
+                self.schedule_flush()  # the rest is written in the next event loop iteration
                 break
-            has_room = self.write(connection.take())
+            has_room = self.write(connection.take_output())
 
-        if connection.closed:
+        if connection.closed_streams:
             self._close_streams()
         if outbox.queued_bytes:
             # Enforce the limit on unread responses. Checking it when a call arrives is not enough, because calls that
             # were already admitted may exceed it later.
             self._enforce_unread_limit(self.shared.options.connection_queue_bytes_max)
 
-        if self._awaiting_drain:
-            waiting = self._awaiting_drain
-            self._awaiting_drain = {}
+        if self._queue_watchers:
+            waiting = self._queue_watchers
+            self._queue_watchers = {}
             for stream_id, stream in waiting.items():
-                if outbox.queued(stream_id):
-                    self._awaiting_drain[stream_id] = stream
+                if outbox.queued_bytes_of(stream_id):
+                    self._queue_watchers[stream_id] = stream
                 elif stream_id in self.streams:
                     stream.drained()
-        if connection.is_over:
+        if connection.is_finished:
             self.close("no stream is left")
 
     def ping(self, opaque: bytes) -> None:
         self.connection.ping(opaque)
 
     def _close_streams(self) -> None:
-        closed = self.connection.closed
-        self.connection.closed = []
+        closed = self.connection.closed_streams
+        self.connection.closed_streams = []
         if self.uploads:
             for stream_id in closed:
-                self.hold(stream_id, size=0)
+                self.set_upload_bytes(stream_id, size=0)
         for stream_id in closed:
-            if self._awaiting_drain:
-                self._awaiting_drain.pop(stream_id, None)
+            if self._queue_watchers:
+                self._queue_watchers.pop(stream_id, None)
             stream = self.streams.get(stream_id)
             if stream is not None:
                 del self.streams[stream_id]
                 stream.closed()
         if self._is_draining and not self.streams:
-            self.shared.check_idle()
+            self.shared.notify_if_idle()
 
     # Receiver
 
-    def on_request(self, stream_id: int, head: Head) -> None:
+    def on_request(self, stream_id: int, call_headers: CallHeaders) -> None:
         refused: Headers | None = None
-        if head is not self._last_head:
-            refused = self._route(head)
+        if call_headers is not self._last_headers:
+            refused = self._route(call_headers)
         if refused is None:
             refused = self._admit_call()
         if refused is not None:
-            self.outbox.end(stream_id, refused)
+            self.outbox.end_stream(stream_id, refused)
             return
 
         stream = self._method.open(self, stream_id, self._request)
         if stream is not None:
             self.streams[stream_id] = stream
 
-    def _route(self, head: Head) -> Headers | None:
+    def _route(self, call_headers: CallHeaders) -> Headers | None:
         """Set `_method` and `_request` from the request headers, or return the response that refuses the request."""
-        fields = head.fields
+        fields = call_headers.fields
         asgi = self.shared.asgi
-        last_head = self._last_head
-        self._last_head = None  # only a valid gRPC request is cached
+        last_headers = self._last_headers
+        self._last_headers = None  # only a valid gRPC request is cached
         # If only the timeout or the idempotency key differs, the previous validation and method still hold.
-        if last_head is None or last_head.fields is not fields:
+        if last_headers is None or last_headers.fields is not fields:
             if asgi is not None and not is_grpc(fields) and self.is_tls:
                 self._method = asgi
-                self._request = Request(fields, timeout=None, key=head.key)
+                self._request = RequestHead(fields, timeout=None, key=call_headers.key)
                 if fields.size > self.shared.options.metadata_bytes_max:
                     return ((b":status", b"431"),)  # Request Header Fields Too Large
                 return None
-            refused = refusal(fields, self.shared.options.metadata_bytes_max)
+            refused = refusal_response(fields, self.shared.options.metadata_bytes_max)
             if refused is not None:
                 return refused
-            self._method = self.shared.method(fields.by_name[b":path"])
+            self._method = self.shared.find_method(fields.by_name[b":path"])
 
         try:
-            self._request = Request(fields, head.timeout, head.key)
+            self._request = RequestHead(fields, call_headers.timeout, call_headers.key)
         except KvError as error:
-            return failure(error)
-        self._last_head = head
+            return failure_response(error)
+        self._last_headers = call_headers
         return None
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
         stream = self.streams.get(stream_id)
         if stream is not None:
-            stream.data(data, is_last)
+            stream.on_data(data, is_last)
 
     def on_ping(self) -> None:
-        """Send GOAWAY to a client that pings too often (gRFC A8), and schedule the acknowledgement of a probe.
-
-        A ping is always allowed if we have sent data since the previous one, because clients use pings to measure
-        bandwidth.
-        """
+        """Schedule the acknowledgement of a bandwidth ping. Raises Violation if the client pings too often."""
         now = self._loop.time()
         if self.outbox.queued_bytes:
-            self.connection.answer_probe()
-        elif self.connection.owes_probe and not self._probe_grain:
-            self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
-
-        # Count the bytes sent, excluding ping acknowledgements. An unsent acknowledgement makes the result too low,
-        # which is harmless.
-        useful_bytes = self.sent_bytes - PONG_BYTES * self._pings
-        is_early = now - self._pinged_at < self.shared.options.ping_interval_min_ms / 1000
-        if useful_bytes > self._useful_bytes or not is_early:
-            self._strikes = 0
-        else:
-            self._strikes += 1
-        self._useful_bytes = max(useful_bytes, self._useful_bytes)
-        self._pings += 1
-        self._pinged_at = now
-        if self._strikes > PING_STRIKES_MAX:
-            raise Violation("too_many_pings", Reason.ENHANCE_YOUR_CALM)
+            self.connection.acknowledge_bandwidth_ping()
+        elif self.connection.owes_bandwidth_ack and not self._is_ping_ack_scheduled:
+            self._is_ping_ack_scheduled = True
+            self.shared.deadlines.add(self, now + PING_ACK_DELAY_SECONDS)  # calls `expire`
+        self._ping_limit.count_ping(now, self.sent_bytes)
 
     def expire(self) -> None:
-        """Acknowledge the delayed bandwidth probe."""
-        self._probe_grain = 0
-        self.connection.answer_probe()
-        self.touch()
+        """Send the delayed acknowledgement of a bandwidth ping."""
+        self._is_ping_ack_scheduled = False
+        self.connection.acknowledge_bandwidth_ping()
+        self.schedule_flush()
 
     def on_pong(self, opaque: bytes) -> None:
         self.pong(opaque)
@@ -330,11 +310,11 @@ class ServerSession(Session):
         """Count a new call, and return the response that refuses it if the server or the connection is overloaded."""
         shared = self.shared
         if shared.calls_open >= shared.calls_max:
-            return failure(_TOO_MANY_CALLS)
+            return failure_response(_TOO_MANY_CALLS)
         self._calls_begun += 1
-        is_check_due = self._calls_begun % QUEUE_CHECK_CALLS == 0 or self.is_paused
+        is_check_due = self._calls_begun % QUEUE_CHECK_CALLS == 0 or self.is_socket_full
         if is_check_due and self._enforce_unread_limit(shared.options.connection_queue_bytes_max):
-            return failure(_NOT_READING)
+            return failure_response(_NOT_READING)
         return None
 
     def _enforce_unread_limit(self, bytes_max: int) -> bool:
@@ -381,34 +361,34 @@ class ServerSession(Session):
         if self._slow is not None:
             self._slow.slow_down()
 
-    def answered(self, stream_id: int) -> None:
-        """Called when the response of a fast-path unary call is in the outbox.
+    def flush_unary_response(self, stream_id: int) -> None:
+        """Get the response of a fast-path unary call from the outbox to the socket.
 
         If the connection has no other such call, there is nothing to batch the response with, so it is written at once.
         """
-        if not self.unanswered:
-            self.hurry()
-            closed = self.connection.closed
+        if not self.unary_calls_open:
+            self.write_now()
+            closed = self.connection.closed_streams
             is_only_closed_stream = len(closed) == 1 and closed[0] == stream_id
             if is_only_closed_stream and not self.outbox.has_more:
-                needs_flush = self._awaiting_drain or self.connection.is_over
+                needs_flush = self._queue_watchers or self.connection.is_finished
                 if not needs_flush:
                     self._close_streams()  # a flush would only close this stream, so do that directly
                     return
-        self.touch()
+        self.schedule_flush()
 
-    def hurry(self) -> None:
+    def write_now(self) -> None:
         """Write the queued responses now, so that this client can read them while other clients are served.
 
-        Unlike a flush, this runs no callbacks, so the caller must still call `touch` to schedule a flush.
+        Unlike a flush, this runs no callbacks, so the caller must still call `schedule_flush`.
         """
-        if not self.is_paused and self.outbox.framed_bytes:
+        if not self.is_socket_full and self.outbox.framed_bytes:
             try:
-                self.write(self.connection.take())
+                self.write(self.connection.take_output())
             except (OSError, RuntimeError) as error:  # do not raise: the caller may be applying a log entry
                 self._loop.call_soon(self.abort, str(error))
 
-    def hold(self, stream_id: int, size: int) -> None:
+    def set_upload_bytes(self, stream_id: int, size: int) -> None:
         """Set how many bytes of a stream's incomplete request count against the upload memory budget.
 
         A size of 0 releases them. To make room, the budget may fail other streams.
@@ -429,7 +409,7 @@ class ServerSession(Session):
 
     def watch_queue(self, stream_id: int, stream: ServerStream) -> None:
         """Call `stream.drained` once nothing is queued on it."""
-        self._awaiting_drain[stream_id] = stream
+        self._queue_watchers[stream_id] = stream
 
     # Shutdown
 
@@ -438,40 +418,42 @@ class ServerSession(Session):
         if self._is_draining or self.is_closed:
             return
         self._is_draining = True
-        self.connection.give_notice()
+        self.connection.announce_shutdown()
         self.ping(_DRAIN_PING)
-        self.touch()
+        self.schedule_flush()
 
-    def poll(self, now: float) -> None:
+    # For the server
+
+    def abort_if_unreachable(self, now: float) -> None:
         """Close the connection if the client's machine is unreachable.
 
         The kernel is queried only if the client is idle and may have unacknowledged data.
         """
-        if self._heard > now - POLL_SECONDS:
-            self._liveness.heard()
-        elif self.sent_bytes != self._settled_bytes and self._transport is not None:
-            if self._liveness.is_unreachable(self._transport, now):
+        if self.idle_since > now - POLL_SECONDS:
+            self._liveness.mark_reachable()
+        elif self.sent_bytes != self._acknowledged_bytes and self._transport is not None:
+            if self._liveness.poll_unreachable(self._transport, now):
                 self.abort("the client's machine is unreachable")
-            elif not self._liveness.is_owed:
-                self._settled_bytes = self.sent_bytes
+            elif not self._liveness.awaits_ack:
+                self._acknowledged_bytes = self.sent_bytes
 
-    def add_versions(self, total: Counter[tuple[str, str]]) -> None:
+    def add_calls_by_version(self, total: Counter[tuple[str, str]]) -> None:
         """Add this connection's call counts to `total`, attributing all to the API version of its latest call."""
         if not self._calls_begun:
             return
         reported = self._request.by_name.get(API_VERSION, b"").decode("latin-1")
-        version = reported if _VERSION.fullmatch(reported) else UNKNOWN
+        version = reported if _VERSION.fullmatch(reported) else UNKNOWN_VERSION
         for kind, calls in (("unary", self._calls_begun - self.streams_begun), ("stream", self.streams_begun)):
             is_kept = (kind, version) in total or len(total) < VERSIONS_MAX
-            total[kind, version if is_kept else UNKNOWN] += calls
+            total[kind, version if is_kept else UNKNOWN_VERSION] += calls
 
     def lost(self, reason: str) -> None:
         self.shared.forget(self)
         streams = self.streams
         self.streams = {}
-        self._awaiting_drain.clear()
+        self._queue_watchers.clear()
         for stream_id in list(self.uploads):
-            self.hold(stream_id, size=0)
+            self.set_upload_bytes(stream_id, size=0)
         self.connection.discard()
         for stream in streams.values():
             stream.closed()

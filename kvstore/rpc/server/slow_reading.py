@@ -45,7 +45,7 @@ class SlowReader:
     """Stands between a transport and the function that processes its data."""
 
     def __init__(self, turns: Turns, transport: asyncio.Transport, receive: Callable[[bytes], None]) -> None:
-        """`receive` processes data. It must first call `defers`, and skip the data if that returns True."""
+        """`receive` processes data. It must first call `try_defer`, and skip the data if that returns True."""
         self._turns = turns
         self._transport = transport
         self._receive = receive
@@ -56,7 +56,7 @@ class SlowReader:
     def slow_down(self) -> None:
         self._slow_until = self._turns.loop.time() + SLOW_SECONDS
 
-    def defers(self, data: bytes) -> bool:
+    def try_defer(self, data: bytes) -> bool:
         """Buffer the data and return True if reading is throttled. Buffered data is passed to `receive` later."""
         if self._has_turn or not data:
             return False

@@ -19,23 +19,23 @@ _TCP_INFO: Final = struct.Struct("2x3B19xI")  # retransmits, probes, backoff and
 class TcpLiveness:
     """The liveness of one connection."""
 
-    __slots__ = ("_unanswered_since", "is_owed")
+    __slots__ = ("_unanswered_since", "awaits_ack")
 
     def __init__(self) -> None:
-        self.is_owed = True  # at the last check, some sent data was still unacknowledged
+        self.awaits_ack = True  # at the last check, some sent data was still unacknowledged
         self._unanswered_since: float | None = None
 
-    def heard(self) -> None:
+    def mark_reachable(self) -> None:
         """Note that data has arrived, which proves that the other machine is reachable."""
         self._unanswered_since = None
 
-    def is_unreachable(self, transport: asyncio.BaseTransport, now: float) -> bool:
-        """Query the kernel, update `is_owed`, and return whether the other machine is unreachable.
+    def poll_unreachable(self, transport: asyncio.BaseTransport, now: float) -> bool:
+        """Query the kernel, update `awaits_ack`, and return whether the other machine is unreachable.
 
         Call this at least every POLL_SECONDS.
         """
         retransmits, probes, backoff, unacknowledged = _tcp_info(transport)
-        self.is_owed = bool(unacknowledged or backoff)
+        self.awaits_ack = bool(unacknowledged or backoff)
 
         # The sum counts unacknowledged retransmits and probes. Allow one, since it may still be in transit.
         if retransmits + probes < 2:

@@ -1,14 +1,14 @@
 """Track many deadlines with a single timer.
 
 An event loop timer costs more than a whole call, and calls rarely reach their deadline. Deadlines are therefore grouped
-into buckets of 20 ms, and only the next bucket has a timer. A bucket's number is called its "grain". A call expires up
-to 20 ms late, but never early.
+into buckets of 20 ms, and only the next bucket has a timer. A call expires up to 20 ms late, but never early.
 """
 
 import asyncio
 from typing import Final, Protocol
 
-GRAIN_SECONDS: Final = 0.02
+BUCKET_SECONDS: Final = 0.02
+NO_BUCKET: Final = 0  # the bucket number of a call without a deadline; `add` never returns it
 _NEVER: Final = 1e12  # in seconds; replaces an infinite deadline, for which no bucket can be computed
 
 
@@ -20,24 +20,24 @@ class Expiring(Protocol):
 class Deadlines:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._buckets: dict[int, dict[Expiring, None]] = {}  # by bucket number (loop time / GRAIN_SECONDS)
+        self._buckets: dict[int, dict[Expiring, None]] = {}  # by bucket number (loop time / BUCKET_SECONDS)
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_grain = 0  # the number of the bucket that the timer waits for
+        self._next_bucket = 0  # the number of the bucket that the timer waits for
 
     def add(self, call: Expiring, deadline: float) -> int:
-        """Add a deadline on the loop's clock. Return its bucket number, which `remove` needs and which is never 0."""
-        grain = int(min(deadline, _NEVER) / GRAIN_SECONDS) + 1
-        bucket = self._buckets.get(grain)
+        """Add a deadline on the loop's clock. Return its bucket number, which `remove` needs."""
+        number = int(min(deadline, _NEVER) / BUCKET_SECONDS) + 1
+        bucket = self._buckets.get(number)
         if bucket is None:
-            bucket = self._buckets[grain] = {}
-            if self._timer is None or grain < self._timer_grain:
-                self._arm(grain)
+            bucket = self._buckets[number] = {}
+            if self._timer is None or number < self._next_bucket:
+                self._arm(number)
         bucket[call] = None
-        return grain
+        return number
 
-    def remove(self, call: Expiring, grain: int) -> None:
+    def remove(self, call: Expiring, number: int) -> None:
         """Remove a call's deadline. Does nothing if the call has none, or if it has expired or was removed."""
-        bucket = self._buckets.get(grain)
+        bucket = self._buckets.get(number)
         if bucket is not None:
             bucket.pop(call, None)
 
@@ -47,21 +47,21 @@ class Deadlines:
             self._timer.cancel()
             self._timer = None
 
-    def _arm(self, grain: int) -> None:
+    def _arm(self, number: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_grain = grain
-        self._timer = self._loop.call_at(grain * GRAIN_SECONDS, self._expire)
+        self._next_bucket = number
+        self._timer = self._loop.call_at(number * BUCKET_SECONDS, self._expire)
 
     def _expire(self) -> None:
         self._timer = None
         now = self._loop.time()
-        due = sorted([grain for grain in self._buckets if grain * GRAIN_SECONDS <= now])
-        for grain in due:
-            for call in list(self._buckets.pop(grain)):
+        due = sorted([number for number in self._buckets if number * BUCKET_SECONDS <= now])
+        for number in due:
+            for call in list(self._buckets.pop(number)):
                 call.expire()
 
         # Most buckets are empty by now. Drop them, since waking the loop for one costs as much as serving a call.
-        self._buckets = {grain: bucket for grain, bucket in self._buckets.items() if bucket}
+        self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket}
         if self._buckets:
             self._arm(min(self._buckets))

@@ -10,7 +10,7 @@ from typing import Final, final
 
 from kvstore.errors import Code, KvError
 
-HEAD_BYTES: Final = 5
+PREFIX_BYTES: Final = 5
 PART_BYTES: Final = 64  # Python's memory overhead for each buffered piece of an upload, however short
 IDENTITY = "identity"
 GZIP = "gzip"
@@ -19,11 +19,11 @@ ENCODINGS: Final = {b"identity": IDENTITY, b"gzip": GZIP, b"deflate": DEFLATE}  
 ACCEPTED: Final = b"identity,deflate,gzip"
 
 _AWAITING_PREFIX: Final = -1  # the size of the next message is not known yet
-_HEAD: Final = Struct(">BI")  # the prefix: compression flag, length
+_PREFIX: Final = Struct(">BI")  # the prefix: compression flag, length
 _WBITS: Final = {GZIP: 16 + zlib.MAX_WBITS, DEFLATE: zlib.MAX_WBITS}  # adding 16 selects zlib's gzip format
 
 
-def head_of(message: bytes) -> bytes:
+def prefix_of(message: bytes) -> bytes:
     """Return the prefix of an uncompressed message."""
     return b"\0" + len(message).to_bytes(4, "big")
 
@@ -34,7 +34,7 @@ def frame(message: bytes) -> bytes:
 
 def is_one_message(data: bytes, bytes_max: int) -> bool:
     """Return whether `data` is exactly one small, uncompressed message, which is by far the most common case."""
-    size = len(data) - HEAD_BYTES
+    size = len(data) - PREFIX_BYTES
     if not 0 <= size <= bytes_max:
         return False
     # The flag and the upper half of the length must be zero.
@@ -58,11 +58,11 @@ class Deframer:
     __slots__ = (
         "_bytes_max",
         "_encoding",
-        "_head",
         "_is_compressed",
+        "_message_bytes",
         "_missing_bytes",
+        "_partial_prefix",
         "_parts",
-        "_size",
         "buffered_bytes",
     )
 
@@ -70,9 +70,9 @@ class Deframer:
         """`bytes_max` limits the size of a message, both before and after decompression."""
         self._bytes_max = bytes_max
         self._encoding = encoding
-        self._head = b""  # an incomplete length prefix
+        self._partial_prefix = b""  # an incomplete length prefix
         self._missing_bytes = _AWAITING_PREFIX  # bytes still missing from the current message
-        self._size = 0  # the size of the current message
+        self._message_bytes = 0  # the size of the current message
         self._is_compressed = False
         self._parts: list[bytes] = []  # the received parts of the current message
         self.buffered_bytes = 0  # the received bytes of an incomplete prefix or message
@@ -92,23 +92,24 @@ class Deframer:
 
     def feed(self, data: bytes) -> list[bytes]:
         """Return the messages that `data` completes. Raises KvError, after which the stream is unusable."""
-        if self._missing_bytes == _AWAITING_PREFIX and not self._head and is_one_message(data, self._bytes_max):
-            return [data[HEAD_BYTES:]]
-        return self._feed(data)
+        is_at_message_start = self._missing_bytes == _AWAITING_PREFIX and not self._partial_prefix
+        if is_at_message_start and is_one_message(data, self._bytes_max):
+            return [data[PREFIX_BYTES:]]
+        return self._feed_in_parts(data)
 
-    def _feed(self, data: bytes) -> list[bytes]:
+    def _feed_in_parts(self, data: bytes) -> list[bytes]:
         messages: list[bytes] = []
         offset = 0
         end = len(data)
         while True:
             if self._missing_bytes == _AWAITING_PREFIX:
-                head_missing = HEAD_BYTES - len(self._head)
-                self._head += data[offset : offset + head_missing]
-                offset = min(offset + head_missing, end)
-                if len(self._head) < HEAD_BYTES:
+                prefix_bytes_missing = PREFIX_BYTES - len(self._partial_prefix)
+                self._partial_prefix += data[offset : offset + prefix_bytes_missing]
+                offset = min(offset + prefix_bytes_missing, end)
+                if len(self._partial_prefix) < PREFIX_BYTES:
                     break
-                compression_flag, size = _HEAD.unpack(self._head)
-                self._head = b""
+                compression_flag, size = _PREFIX.unpack(self._partial_prefix)
+                self._partial_prefix = b""
                 self._begin_message(compression_flag, size)
 
             is_whole = offset == 0 and self._missing_bytes >= end  # then the data need not be copied
@@ -122,9 +123,9 @@ class Deframer:
             messages.append(self._finish_message())
 
         if self._missing_bytes == _AWAITING_PREFIX:
-            self.buffered_bytes = len(self._head)
+            self.buffered_bytes = len(self._partial_prefix)
         else:
-            self.buffered_bytes = self._size - self._missing_bytes
+            self.buffered_bytes = self._message_bytes - self._missing_bytes
         return messages
 
     def _begin_message(self, compression_flag: int, size: int) -> None:
@@ -135,7 +136,7 @@ class Deframer:
         if compression_flag and self._encoding == IDENTITY:
             raise KvError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
         self._is_compressed = bool(compression_flag)
-        self._size = self._missing_bytes = size
+        self._message_bytes = self._missing_bytes = size
 
     def _finish_message(self) -> bytes:
         payload = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)

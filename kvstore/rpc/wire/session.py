@@ -2,10 +2,10 @@
 
     socket --data_received--> Connection --events--> handlers of the role --sends--> Connection
                                                                                          |
-    socket <----one write---- flush  <---- at the end of the turn, once  <---- touch ----+
+    socket <----one write---- flush  <---- once per iteration  <----- schedule_flush ----+
 
-Sending only queues data and marks ("touches") the session. All sessions of a server or channel share a flusher, which
-writes each touched session once at the end of the event loop iteration, so a thousand responses can be one system call.
+Sending only queues data and schedules a flush. All sessions of a server or channel share a flusher, which writes each
+scheduled session once at the end of the event loop iteration, so a thousand responses can be one system call.
 
 While the socket is not writable, data stays in the Connection, where it is counted per stream. Reading goes on
 meanwhile, because window updates must still arrive.
@@ -21,28 +21,28 @@ log = LazyLogger(__name__)
 
 WRITE_BUFFER_BYTES: Final = 256 * 1024  # maximum size of the transport's buffer; further data stays unframed
 KEEPALIVE: Final = b"kvstore\0"  # the payload of our keepalive pings
-TIMER_SECONDS: Final = 0.002  # timers may fire this much early
+TIMER_SLACK_SECONDS: Final = 0.002  # timers may fire this much early
 
 
 class Flusher:
-    """Writes the output of all sessions that have called `touch`, at the end of an event loop iteration."""
+    """Writes the output of all sessions that have scheduled a flush, at the end of an event loop iteration."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._before_flush: list[Callable[[], None]] = []
-        self._touched: list[Session] = []
+        self._pending_sessions: list[Session] = []
         self._is_scheduled = False
         self.received_bytes = 0  # the total of all sessions
         self.sent_bytes = 0
 
-    def touch(self, session: "Session") -> None:
-        if not session.is_touched:
-            session.is_touched = True
-            self._touched.append(session)
+    def schedule_flush(self, session: "Session") -> None:
+        if not session.is_flush_scheduled:
+            session.is_flush_scheduled = True
+            self._pending_sessions.append(session)
             if not self._is_scheduled:
                 self._schedule()
 
-    def first(self, function: Callable[[], None]) -> None:
+    def call_before_flush(self, function: Callable[[], None]) -> None:
         """Call `function` just before this iteration's flush, so that the flush includes its output."""
         self._before_flush.append(function)
         if not self._is_scheduled:
@@ -55,19 +55,19 @@ class Flusher:
     def flush(self) -> None:
         self._is_scheduled = False
         if self._before_flush:
-            first = self._before_flush
+            functions = self._before_flush
             self._before_flush = []
-            for function in first:
+            for function in functions:
                 function()
         self.write()
 
     def write(self) -> None:
-        """Write the queued data of all sessions that have called `touch`."""
-        touched = self._touched
-        self._touched = []
-        for session in touched:
-            if not session.is_touched:
-                continue  # the session has already been flushed since its `touch`
+        """Write the queued data of all sessions that have called `schedule_flush`."""
+        sessions = self._pending_sessions
+        self._pending_sessions = []
+        for session in sessions:
+            if not session.is_flush_scheduled:
+                continue  # the session has already been flushed since its `schedule_flush`
             try:
                 session.flush()
             except Exception:  # a bug on one connection must not block the others
@@ -81,7 +81,7 @@ class Session(asyncio.Protocol):
     def __init__(self, flusher: Flusher, keepalive_seconds: float, timeout_seconds: float):
         """The peer is pinged after `keepalive_seconds` of inactivity and must respond within `timeout_seconds`."""
         self.flusher = flusher
-        self.is_touched = False  # a flush is scheduled
+        self.is_flush_scheduled = False
         self.is_closed = False  # nothing is sent or received any more
         self.sent_bytes = 0
         self._keepalive_seconds = keepalive_seconds
@@ -89,8 +89,8 @@ class Session(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._peer = ""
-        self.is_paused = False  # the transport's write buffer is full
-        self._heard = 0.0  # the loop time at which data last arrived
+        self.is_socket_full = False  # the transport's write buffer is full
+        self.idle_since = 0.0  # the loop time at which data last arrived or a keepalive ping was sent
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._waits_for_pong = False
 
@@ -99,34 +99,34 @@ class Session(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
-        self._heard = self._loop.time()
-        self._keepalive_timer = self._loop.call_later(self._keepalive_seconds, self._check_alive)
-        self.touch()
+        self.idle_since = self._loop.time()
+        self._keepalive_timer = self._loop.call_later(self._keepalive_seconds, self._on_keepalive_timer)
+        self.schedule_flush()
 
     def data_received(self, data: bytes) -> None:
-        self._heard = self._loop.time()
+        self.idle_since = self._loop.time()
         self.flusher.received_bytes += len(data)
         self.receive(data)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._end(str(error) if error else "connection closed by the peer")
+        self._mark_closed(str(error) if error else "connection closed by the peer")
 
     def pause_writing(self) -> None:
-        self.is_paused = True
+        self.is_socket_full = True
 
     def resume_writing(self) -> None:
-        self.is_paused = False
-        self.touch()
+        self.is_socket_full = False
+        self.schedule_flush()
 
     # For subclasses
 
-    def touch(self) -> None:
-        if not self.is_touched:
-            self.flusher.touch(self)
+    def schedule_flush(self) -> None:
+        if not self.is_flush_scheduled:
+            self.flusher.schedule_flush(self)
 
     def flush(self) -> None:
         """Write as much as flow control and the socket allow."""
-        self.is_touched = False
+        self.is_flush_scheduled = False
         if not self.is_closed and self._transport is not None:
             self.send_all()
 
@@ -139,7 +139,7 @@ class Session(asyncio.Protocol):
         transport.write(data)
         self.sent_bytes += len(data)
         self.flusher.sent_bytes += len(data)
-        return not self.is_paused
+        return not self.is_socket_full
 
     def receive(self, data: bytes) -> None:
         raise NotImplementedError
@@ -162,13 +162,13 @@ class Session(asyncio.Protocol):
         """Close the socket after it has written its buffer."""
         if self._transport is not None:
             self._transport.close()
-        self._end(reason)
+        self._mark_closed(reason)
 
     def abort(self, reason: str) -> None:
         """Close the socket immediately."""
         if self._transport is not None:
             self._transport.abort()
-        self._end(reason)
+        self._mark_closed(reason)
 
     def pong(self, opaque_data: bytes) -> None:
         if opaque_data == KEEPALIVE:
@@ -194,7 +194,7 @@ class Session(asyncio.Protocol):
 
     # Internals
 
-    def _end(self, reason: str) -> None:
+    def _mark_closed(self, reason: str) -> None:
         if self.is_closed:
             return
         self.is_closed = True
@@ -202,14 +202,14 @@ class Session(asyncio.Protocol):
             self._keepalive_timer.cancel()
         self.lost(reason)
 
-    def _check_alive(self) -> None:
+    def _on_keepalive_timer(self) -> None:
         """Ping an idle peer, or close the connection if a ping timed out. Otherwise only restart the timer."""
-        idle_seconds = self._loop.time() - self._heard
-        if self._waits_for_pong and idle_seconds >= self._timeout_seconds - TIMER_SECONDS:
+        idle_seconds = self._loop.time() - self.idle_since
+        if self._waits_for_pong and idle_seconds >= self._timeout_seconds - TIMER_SLACK_SECONDS:
             self.abort("keepalive ping failed to receive an answer in time")
             return
 
-        if idle_seconds < self._keepalive_seconds - TIMER_SECONDS:
+        if idle_seconds < self._keepalive_seconds - TIMER_SLACK_SECONDS:
             self._waits_for_pong = False
             delay = self._keepalive_seconds - idle_seconds
         elif not self.is_in_use():
@@ -219,6 +219,6 @@ class Session(asyncio.Protocol):
             self._waits_for_pong = True
             delay = self._timeout_seconds
             self.ping(KEEPALIVE)
-            self._heard = self._loop.time()  # the timeout counts from the ping
-            self.touch()
-        self._keepalive_timer = self._loop.call_later(delay, self._check_alive)
+            self.idle_since = self._loop.time()  # the timeout counts from the ping
+            self.schedule_flush()
+        self._keepalive_timer = self._loop.call_later(delay, self._on_keepalive_timer)

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.backup.etcd import schema
 from kvstore.pb.tasks_pb2 import LedgerTotals
-from kvstore.rpc.http2.headers import KEY
+from kvstore.rpc.http2.headers import IDEMPOTENCY_HEADER
 from kvstore.rpc.http2.hpack import encode
 from raft.storage.record import RecordType
 from tests.fuzz.guided.support import CUT
@@ -38,7 +38,11 @@ def test_json_error_can_quote_a_lone_surrogate() -> None:
 
 
 def test_header_value_that_resembles_an_idempotency_key_is_decoded_correctly() -> None:
-    assert hpack.check(CUT.join(encode([(KEY, b"k"), (b"a", encode([(KEY, key)]))]) for key in (b"k", b"c")))
+    assert hpack.check(
+        CUT.join(
+            encode([(IDEMPOTENCY_HEADER, b"k"), (b"a", encode([(IDEMPOTENCY_HEADER, key)]))]) for key in (b"k", b"c")
+        )
+    )
 
 
 @pytest.mark.parametrize(

@@ -77,14 +77,14 @@ async def test_dial_cancelled_while_connecting_leaves_no_session(monkeypatch: py
     def connection_made(session: ClientSession, transport: asyncio.BaseTransport) -> None:
         Session.connection_made(session, transport)
         made.append(session)
-        dialing = channel._connector._dialing
+        dialing = channel._connector._connect_task
         assert dialing is not None
         dialing.cancel()
 
     monkeypatch.setattr(ClientSession, "connection_made", connection_made, raising=False)
     async with scripted(silent) as server, Channel(server.target, PATIENT) as channel:
         channel.get_state(try_to_connect=True)
-        dialing = channel._connector._dialing
+        dialing = channel._connector._connect_task
         assert dialing is not None
         await asyncio.wait([dialing])
         await server.until(lambda: bool(server.peers))
@@ -99,10 +99,11 @@ async def test_reconnect_backoff_grows_up_to_its_maximum() -> None:
         delays = []
         for _ in range(6):
             began = connector._loop.time()
-            connector._failed(began, OSError("no"), None)
-            assert connector._retry is not None
-            delays.append(round(connector._retry.when() - began, 3))  # uvloop's timers have millisecond resolution
-            connector._retry.cancel()
+            connector._on_attempt_failed(began, OSError("no"), None)
+            assert connector._retry_timer is not None
+            delay = connector._retry_timer.when() - began
+            delays.append(round(delay, 3))  # uvloop's timers have millisecond resolution
+            connector._retry_timer.cancel()
         assert 0.8 <= delays[0] <= 1.2
         assert 1.28 <= delays[1] <= 1.92
         assert all(2.4 <= delay <= 3.6 for delay in delays[3:])
@@ -238,10 +239,10 @@ async def test_unread_messages_apply_backpressure_until_they_are_read() -> None:
         for _ in range(5):
             assert await channel.unary_unary("/other")(b"") == b"/other", "another stream has a window of its own"
         session = session_of(channel)
-        assert 0 < session.outstanding <= 65535
+        assert 0 < session.unacknowledged_bytes <= 65535
         messages = [message async for message in stream]
         assert messages == [bytes([number]) * 10_000 for number in range(count)]
-        assert session.outstanding == 0
+        assert session.unacknowledged_bytes == 0
 
 
 @pytest.mark.parametrize("is_behind_another", [False, True])
@@ -258,7 +259,7 @@ async def test_a_message_larger_than_the_window_arrives(is_behind_another: bool)
         await stream.initial_metadata()
         sizes = [len(message) async for message in stream]
         assert sizes == ([5, 1_000_000] if is_behind_another else [1_000_000])
-        assert session_of(channel).outstanding == 0
+        assert session_of(channel).unacknowledged_bytes == 0
 
 
 async def test_cancelled_streams_release_their_flow_control_credit() -> None:
@@ -284,7 +285,7 @@ async def test_cancelled_streams_release_their_flow_control_credit() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await stream.read()
         assert await channel.unary_unary("/echo")(b"") == b"/echo"
-        assert session_of(channel).outstanding == 0
+        assert session_of(channel).unacknowledged_bytes == 0
         assert not session_of(channel).streams
 
 
@@ -341,7 +342,7 @@ async def test_blocked_writer_is_released_when_its_call_is_cancelled() -> None:
                 written += 1
 
         writing = asyncio.ensure_future(write())
-        while not session_of(channel).blocked:
+        while not session_of(channel).blocked_writers:
             await asyncio.sleep(0)
         assert 6 <= written <= 8
         call.cancel()

@@ -11,9 +11,10 @@ import pytest
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.rpc import ServerOptions
 from kvstore.rpc.http2 import hpack as compression
-from kvstore.rpc.http2.connection import WASTE_MAX, WASTE_PER_SECOND, Connection
+from kvstore.rpc.http2.connection import Connection
+from kvstore.rpc.http2.flood_limit import BURST_FRAMES_MAX, FRAMES_PER_SECOND
 from kvstore.rpc.http2.frames import Reason, Violation
-from kvstore.rpc.http2.headers import Heads
+from kvstore.rpc.http2.headers import HeaderDecoder
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from tests.kvstore.rpc import raw
 from tests.kvstore.rpc.raw import END_HEADERS, HEADERS, PREFACE, REQUEST, RST, SETTINGS, block, frame, headers, message
@@ -46,13 +47,13 @@ class Server:
         stream_id = self.whole.pop(rng.randrange(len(self.whole)))
         body = self.bodies[stream_id]
         if rng.randrange(2):
-            self.outbox.answer(stream_id, body[5:])
+            self.outbox.send_unary_response(stream_id, body[5:])
             return
-        self.outbox.begin(stream_id, [*RESPONSE, (b"long", b"x" * rng.choice([1, 127, 40_000]))])
+        self.outbox.send_headers(stream_id, [*RESPONSE, (b"long", b"x" * rng.choice([1, 127, 40_000]))])
         cut = rng.randrange(len(body))
-        self.outbox.data(stream_id, body[:cut])
-        self.outbox.data(stream_id, body[cut:])
-        self.outbox.end(stream_id, OK)
+        self.outbox.send_data(stream_id, body[:cut])
+        self.outbox.send_data(stream_id, body[cut:])
+        self.outbox.end_stream(stream_id, OK)
 
 
 @pytest.mark.parametrize("seeds", [40, pytest.param(2000, marks=pytest.mark.long)])
@@ -73,7 +74,7 @@ def test_responses_arrive_intact_while_windows_change_and_calls_are_cancelled(se
                 server.feed(up[:cut])
                 up = up[cut:]
             elif choice < 6:
-                down += server.connection.take()
+                down += server.connection.take_output()
                 client.receive_data(down[:cut])
                 down = down[cut:]
                 events += client.events()
@@ -85,7 +86,7 @@ def test_responses_arrive_intact_while_windows_change_and_calls_are_cancelled(se
                 client.send_data(stream_id, asked[stream_id], end_stream=True)
             elif choice == 10:
                 client.update_settings({4: rng.choice([0, 1000, 1 << 20]), 1: rng.choice([0, 100, 4096])})
-            elif choice == 11 and (running := [one for one in asked if one in server.outbox.windows]):
+            elif choice == 11 and (running := [one for one in asked if one in server.outbox.send_windows]):
                 client.reset_stream(running[0])
                 del asked[running[0]]
             if steps == 99:
@@ -94,23 +95,23 @@ def test_responses_arrive_intact_while_windows_change_and_calls_are_cancelled(se
             own = [event for event in events if getattr(event, "stream_id", 0) == stream_id]
             assert b"".join(one.data for one in own if isinstance(one, ngh2.DataReceived)) == body, seed
             assert [one.headers for one in own if isinstance(one, ngh2.TrailersReceived)] == [OK], seed
-        assert sorted(server.connection.closed) == list(server.heads), seed
-        assert (server.outbox.queued_bytes, server.outbox.windows) == (0, {}), seed
+        assert sorted(server.connection.closed_streams) == list(server.heads), seed
+        assert (server.outbox.queued_bytes, server.outbox.send_windows) == (0, {}), seed
 
 
 def test_small_response_does_not_wait_for_a_large_one():
     server = Server()
     server.feed(raw.call(1) + raw.call(3))
-    server.outbox.answer(1, bytes(10 << 20))
-    server.outbox.answer(3, b"small")
-    assert b"small" in server.connection.take()
+    server.outbox.send_unary_response(1, bytes(10 << 20))
+    server.outbox.send_unary_response(3, b"small")
+    assert b"small" in server.connection.take_output()
 
 
 def test_header_decoding_agrees_with_hpack_even_for_corrupt_blocks():
     refused = 0
     for seed in range(0, 300, 1 if tries_all() else 2):
         rng = random.Random(seed)
-        encoder, theirs, ours = hpack.Encoder(), hpack.Decoder(1 << 20), Heads()
+        encoder, theirs, ours = hpack.Encoder(), hpack.Decoder(1 << 20), HeaderDecoder()
         pool = [*REQUEST, *[(b"n%d" % n, b"%x" % rng.getrandbits(rng.choice([4, 4, 700]))) for n in range(seed // 3)]]
         for left in reversed(range(30)):
             if not rng.randrange(20):
@@ -132,7 +133,7 @@ def test_header_decoding_agrees_with_hpack_even_for_corrupt_blocks():
 
 
 def test_indexed_header_is_decoded_afresh_after_the_dynamic_table_changes():
-    heads, encoder = Heads(), hpack.Encoder()
+    heads, encoder = HeaderDecoder(), hpack.Encoder()
     for token in (b"alice", b"bob"):
         heads.read(encoder.encode([(b"token", token)]))
         assert heads.read(b"\xbe").fields.by_name == {b"token": token}
@@ -141,7 +142,7 @@ def test_indexed_header_is_decoded_afresh_after_the_dynamic_table_changes():
 @pytest.mark.parametrize("huffman", [False, True])
 @pytest.mark.parametrize("kind", [hpack.NeverIndexedHeaderTuple, hpack.HeaderTuple])
 def test_idempotency_keys_do_not_defeat_the_header_cache(kind, huffman):
-    heads, encoder = Heads(), hpack.Encoder()
+    heads, encoder = HeaderDecoder(), hpack.Encoder()
     keys = [b"first", b"second", b"@0123456789ab.third", b"x" * 128, b"", b"idempotency-key", b"last"]
     found = [heads.read(encoder.encode([*REQUEST, kind(b"idempotency-key", key)], huffman)) for key in keys]
     assert [head.key for head in found] == keys
@@ -160,7 +161,7 @@ def test_client_idempotency_keys_are_sent_without_huffman_coding():
 
 
 def test_header_cache_of_a_connection_uses_bounded_memory():
-    heads = Heads()
+    heads = HeaderDecoder()
     tracemalloc.start()
     for number in range(3000):
         head = heads.read(block([*REQUEST, (b"grpc-timeout", b"%du" % number), (b"id", b"%d" % (number // 2))]))
@@ -213,10 +214,10 @@ def test_flood_closes_the_connection(name):
 
 def test_resets_at_a_sustainable_rate_do_not_close_the_connection():
     server = Server()
-    for stream_id in range(1, 4 * int(WASTE_MAX), 2):
-        server.now += 1 / WASTE_PER_SECOND
+    for stream_id in range(1, 4 * int(BURST_FRAMES_MAX), 2):
+        server.now += 1 / FRAMES_PER_SECOND
         server.feed(headers(stream_id) + frame(RST, 0, stream_id, bytes(4)))
-    assert len(server.connection.closed) == 2 * WASTE_MAX
+    assert len(server.connection.closed_streams) == 2 * BURST_FRAMES_MAX
 
 
 def test_connection_is_closed_if_its_error_responses_are_not_read():
@@ -225,7 +226,7 @@ def test_connection_is_closed_if_its_error_responses_are_not_read():
     def ask():
         for stream_id in range(1, 4000, 2):
             server.feed(raw.call(stream_id))
-            server.outbox.end(stream_id, [(b"x", b"y" * 10_000)])
+            server.outbox.end_stream(stream_id, [(b"x", b"y" * 10_000)])
 
     with pytest.raises(Violation, match="not reading"):
         ask()

@@ -18,7 +18,7 @@ from kvstore.rpc.server.asgi import REQUEST_SECONDS
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.http1 import Http1Handover
 from kvstore.rpc.tls import client_context
-from kvstore.rpc.wire.deadlines import GRAIN_SECONDS
+from kvstore.rpc.wire.deadlines import BUCKET_SECONDS
 from tests.support.certificates import Certificates
 from tests.support.waiting import until
 
@@ -234,11 +234,11 @@ async def test_request_timeout_is_extended_while_data_keeps_arriving(certificate
         await until(lambda: shared.sessions)
         [session] = shared.sessions
         await until(lambda: session.streams.get(watch) and session.streams[watch]._body_bytes == 0)
-        until_when = session.streams[watch]._grain
-        await until(lambda: shared.loop.time() > until_when * GRAIN_SECONDS - REQUEST_SECONDS + GRAIN_SECONDS)
+        until_when = session.streams[watch]._deadline_bucket
+        await until(lambda: shared.loop.time() > until_when * BUCKET_SECONDS - REQUEST_SECONDS + BUCKET_SECONDS)
         nghttp2.data(client.connection, watch, b":")
         client.flush()
-        await until(lambda: session.streams[watch]._grain > until_when)
+        await until(lambda: session.streams[watch]._deadline_bucket > until_when)
         nghttp2.data(client.connection, watch, b"{}}")
         client.flush()
         await client.until(lambda: client.bodies.get(watch))

@@ -79,8 +79,8 @@ async def test_a_delayed_refusal_comes_before_the_deadline(monkeypatch: pytest.M
 async def test_calls_of_a_flooding_client_are_held_and_batched_with_other_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rate_limits, "HOLD_SECONDS", 3600)
-    monkeypatch.setattr(rate_limits, "HELD_MAX", 3)
+    monkeypatch.setattr(rate_limits, "POSTPONE_SECONDS", 3600)
+    monkeypatch.setattr(rate_limits, "POSTPONED_MAX", 3)
     limited = Limited()
     limited.send(RATE + PROMPT_REFUSALS + 1)
     limited.now += 1
@@ -126,13 +126,13 @@ async def test_throttled_connections_are_read_round_robin_without_losing_data(mo
     for name, transport in transports.items():
 
         def receive(data: bytes, name: str = name) -> None:
-            if not readers[name].defers(data):
+            if not readers[name].try_defer(data):
                 received.append(data)
 
         readers[name] = SlowReader(turns, transport, receive)
-        assert not readers[name].defers(b"usual")
+        assert not readers[name].try_defer(b"usual")
         readers[name].slow_down()
-    assert all([readers["a"].defers(b"a1a2"), readers["b"].defers(b"b1"), readers["a"].defers(b"a3")])
+    assert all([readers["a"].try_defer(b"a1a2"), readers["b"].try_defer(b"b1"), readers["a"].try_defer(b"a3")])
     assert transports["a"].pause_reading.called
     await until(lambda: transports["a"].resume_reading.called, "the last turn")
     assert received == [b"a1", b"b1", b"a2", b"a3"]

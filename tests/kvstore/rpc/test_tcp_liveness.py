@@ -28,15 +28,15 @@ class Transport(asyncio.BaseTransport):
 
 def test_brief_packet_loss_after_a_long_idle_time_is_tolerated() -> None:
     transport, presence = Transport(), TcpLiveness()
-    assert not presence.is_unreachable(transport, 0)
+    assert not presence.poll_unreachable(transport, 0)
     transport.retransmits = 3  # an hour later, the network is down for a few seconds
-    assert not presence.is_unreachable(transport, 3600)
-    assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS - 1)
+    assert not presence.poll_unreachable(transport, 3600)
+    assert not presence.poll_unreachable(transport, 3600 + UNREACHABLE_SECONDS - 1)
     transport.retransmits = 0
-    assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS)
+    assert not presence.poll_unreachable(transport, 3600 + UNREACHABLE_SECONDS)
     transport.retransmits = 2
-    assert not presence.is_unreachable(transport, 3600 + UNREACHABLE_SECONDS + 1)
-    assert presence.is_unreachable(transport, 3600 + 2 * UNREACHABLE_SECONDS + 1)
+    assert not presence.poll_unreachable(transport, 3600 + UNREACHABLE_SECONDS + 1)
+    assert presence.poll_unreachable(transport, 3600 + 2 * UNREACHABLE_SECONDS + 1)
 
 
 async def test_client_that_does_not_read_is_still_reachable() -> None:
@@ -56,9 +56,9 @@ async def test_client_that_does_not_read_is_still_reachable() -> None:
         tcp = transport.get_extra_info("socket")
         backoff = 0
         while backoff < 3:  # the number of zero-window probes that found the window still closed
-            assert not presence.is_unreachable(transport, backoff * 3600.0)
+            assert not presence.poll_unreachable(transport, backoff * 3600.0)
             backoff = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[4]
             await asyncio.sleep(0.001)
-        assert presence.is_owed
+        assert presence.awaits_ack
         transport.abort()
     server.close()

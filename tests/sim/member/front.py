@@ -347,7 +347,7 @@ class SimRpc(RpcServer):
         gate = self._gate(method)
         admitted = []
         for call in calls:
-            error = gate.diverted(call, call.request)
+            error = gate.diversion_error(call, call.request)
             if error is None:
                 admitted.append(call)
             else:

@@ -192,9 +192,8 @@ class Slots:
                 self._stalled.append(connection)
 
             # TCP keepalive covers idle connections, which saves a system call for each of thousands of watches.
-            awaits_tcp_ack = connection.liveness.is_owed
-            is_idle = progress is None and not awaits_tcp_ack
-            if not is_idle and connection.liveness.is_unreachable(connection.transport, now):
+            is_idle = progress is None and not connection.liveness.awaits_ack
+            if not is_idle and connection.liveness.poll_unreachable(connection.transport, now):
                 connection.transport.abort()
 
         self._stalled.sort(key=lambda connection: connection.stall.seconds)

@@ -41,7 +41,7 @@ class CoalescingTransport:
         self._transport.close()
 
     def _flush(self) -> None:
-        self.liveness.is_owed = True  # the client's machine now owes a TCP acknowledgement
+        self.liveness.awaits_ack = True
         small = b"".join(self._pending_writes)
         self._pending_writes = []
         if small and not self._transport.is_closing():

@@ -3,7 +3,7 @@
 It ignores SIGHUP, SIGINT and SIGTERM, because the member may get the same signal and still have responses to send.
 
 A relay owns client sockets and handles their TLS. It exchanges notes with its member over a socket, the link. A note is
-(kind, connection number, value).
+(kind, connection ID, value).
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from kvstore.common.event_loop import loop_factory
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.relay import link
-from kvstore.rpc.server.relay.link import DATA, Link, Note, Orders
+from kvstore.rpc.server.relay.link import DATA, Link, Note, RelayConfig
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.tls import LiveTls, reload_all
 
@@ -37,7 +37,7 @@ class Client(asyncio.Protocol):
         self._member = member
         self._port_index = port_index
         self._admission = admission
-        self._number = next(member.numbers)
+        self._connection_id = next(member.connection_ids)
         self._unreported_bytes = 0  # written to the client, but not yet reported to the member
         self._is_socket_full = False
 
@@ -48,23 +48,23 @@ class Client(asyncio.Protocol):
         tls = transport.get_extra_info("ssl_object")
         if tls is not None:
             extra_info["alpn"] = tls.selected_alpn_protocol()
-        self._member.clients[self._number] = self
-        self._member.send(link.OPENED, self._number, (self._port_index, extra_info))
+        self._member.clients[self._connection_id] = self
+        self._member.send(link.OPENED, self._connection_id, (self._port_index, extra_info))
         # The member checks the certificate and logs any refusal, but only the relay knows which CAs the handshake used.
         # So check it here as well.
         if self._admission is not None and not self._admission.admits(transport):
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        self._member.send(DATA, self._number, data)
+        self._member.send(DATA, self._connection_id, data)
         if self._member.is_link_full:
-            self.pace()
+            self.pause_or_resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._member.clients.pop(self._number, None)
-        self._member.send(link.LOST, self._number)
+        self._member.clients.pop(self._connection_id, None)
+        self._member.send(link.LOST, self._connection_id)
 
-    def pace(self) -> None:
+    def pause_or_resume_reading(self) -> None:
         """Read from the client only while the member wants its data and keeps up with the link."""
         if self.transport.is_closing():
             return
@@ -76,7 +76,7 @@ class Client(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         if not self.transport.is_closing():
             self.transport.write(data)
-            self.liveness.is_owed = True  # the client's machine now owes a TCP acknowledgement
+            self.liveness.awaits_ack = True
             self._unreported_bytes += len(data)
             if self._unreported_bytes >= REPORT_BYTES and not self._is_socket_full:
                 self._report_written()
@@ -90,7 +90,7 @@ class Client(asyncio.Protocol):
 
     def _report_written(self) -> None:
         """Report progress to the member, which stops sending while too many bytes are unreported."""
-        self._member.send(link.WRITTEN, self._number, self._unreported_bytes)
+        self._member.send(link.WRITTEN, self._connection_id, self._unreported_bytes)
         self._unreported_bytes = 0
 
 
@@ -100,15 +100,15 @@ class Member(Link):
 
     def __init__(self) -> None:
         super().__init__()
-        self.numbers = itertools.count()
+        self.connection_ids = itertools.count()
         self.clients: dict[int, Client] = {}
         self.listeners: list[Listener] = []
         self.is_link_full = False
-        self.gone: asyncio.Future[None] = self.loop.create_future()
+        self.closed: asyncio.Future[None] = self.loop.create_future()
 
     def handle(self, notes: list[Note]) -> None:
-        for kind, number, value in notes:
-            client = self.clients.get(number)
+        for kind, connection_id, value in notes:
+            client = self.clients.get(connection_id)
             if kind == link.STOP_LISTENING:
                 self._stop_listening()
             elif kind == link.RELOAD:
@@ -119,7 +119,7 @@ class Member(Link):
                 client.write(value)
             elif kind == link.READING:
                 client.is_reading = value
-                client.pace()
+                client.pause_or_resume_reading()
             elif kind == link.CLOSE:
                 client.transport.close()
             else:  # link.ABORT
@@ -131,11 +131,11 @@ class Member(Link):
     def resume_writing(self) -> None:
         self.is_link_full = False
         for client in list(self.clients.values()):
-            client.pace()
+            client.pause_or_resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._stop_listening()
-        self.gone.set_result(None)
+        self.closed.set_result(None)
 
     def warn(self, event: str, **fields: object) -> None:
         self.send(link.WARNING, link.NO_CONNECTION, {"event": event, **fields})
@@ -146,9 +146,9 @@ class Member(Link):
         for client in list(self.clients.values()):
             liveness = client.liveness
             transport = client.transport
-            if not liveness.is_owed or transport.is_closing():
+            if not liveness.awaits_ack or transport.is_closing():
                 continue
-            if liveness.is_unreachable(transport, self.loop.time()):
+            if liveness.poll_unreachable(transport, self.loop.time()):
                 transport.abort()
 
     def _stop_listening(self) -> None:
@@ -156,11 +156,11 @@ class Member(Link):
             listener.close()
 
 
-async def relay(orders: Orders) -> None:
+async def relay(config: RelayConfig) -> None:
     loop = asyncio.get_running_loop()
-    _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=orders.link))
-    by_settings = {tls: LiveTls(tls) for _, tls in orders.ports if tls is not None}
-    for port_index, (descriptor, tls) in enumerate(orders.ports):
+    _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=config.link))
+    by_settings = {tls: LiveTls(tls) for _, tls in config.ports if tls is not None}
+    for port_index, (descriptor, tls) in enumerate(config.ports):
         live = None if tls is None else by_settings[tls]
         listening = socket.socket(fileno=descriptor)
         client = partial(Client, member, port_index, None if live is None else live.admission)
@@ -168,16 +168,16 @@ async def relay(orders: Orders) -> None:
             Listener(
                 listening,
                 client,
-                backlog=orders.backlog,
+                backlog=config.backlog,
                 tls=live,
-                handshake_seconds=orders.handshake_seconds,
+                handshake_seconds=config.handshake_seconds,
                 warn=member.warn,
             )
         )
 
     member.poll()
     reloading = [loop.create_task(live.keep_fresh()) for live in by_settings.values()]
-    await member.gone
+    await member.closed
     for task in reloading:
         task.cancel()
 

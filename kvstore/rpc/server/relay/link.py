@@ -13,8 +13,8 @@ from typing import Any, Final, TypeAlias, cast
 
 from kvstore.rpc.tls import ServerTls
 
-Note: TypeAlias = tuple[int, int, Any]  # (kind, connection number, value)
-NO_CONNECTION: Final = 0  # fills in the number of a note that concerns the whole relay
+Note: TypeAlias = tuple[int, int, Any]  # (kind, connection ID, value)
+NO_CONNECTION: Final = 0  # fills in the ID of a note that concerns the whole relay
 
 DATA: Final = 0  # sent in both directions; the value is the connection's bytes
 # From the relay
@@ -35,7 +35,7 @@ _SIZE_BYTES: Final = 8
 
 
 @dataclass(frozen=True)
-class Orders:
+class RelayConfig:
     """The startup parameters of a relay."""
 
     link: int  # the file descriptor of the socket to the member
@@ -69,10 +69,10 @@ class Link(asyncio.Protocol):
     def handle(self, notes: list[Note]) -> None:
         raise NotImplementedError
 
-    def send(self, kind: int, number: int, value: Any = None) -> None:
+    def send(self, kind: int, connection_id: int, value: Any = None) -> None:
         if not self._notes:
             self.loop.call_soon(self._flush)
-        self._notes.append((kind, number, value))
+        self._notes.append((kind, connection_id, value))
 
     def close(self) -> None:
         self._flush()

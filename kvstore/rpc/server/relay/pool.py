@@ -1,7 +1,7 @@
 """Start and supervise the relays of a server. A relay that exits loses its connections and is restarted.
 
 A relay is a child process that owns client sockets and handles their TLS. It exchanges notes with the member over a
-socket, the link. A note is (kind, connection number, value).
+socket, the link. A note is (kind, connection ID, value).
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from kvstore.rpc.server.relay.link import (
     WRITTEN,
     Link,
     Note,
-    Orders,
+    RelayConfig,
 )
 from kvstore.rpc.server.relay.transport import RelayedTransport
 from kvstore.rpc.tls import RELOADABLE, ServerTls
@@ -49,36 +49,36 @@ class _Relay(Link):
 
     def __init__(self, ports: list[Port]) -> None:
         super().__init__()
-        self.gone = asyncio.Event()
+        self.closed = asyncio.Event()
         self._ports = ports
         self._clients: dict[int, RelayedTransport] = {}
 
     def handle(self, notes: list[Note]) -> None:
         clients = self._clients
-        for kind, number, value in notes:
+        for kind, connection_id, value in notes:
             try:
                 if kind == DATA:
-                    clients[number].received(value)
+                    clients[connection_id].received(value)
                 elif kind == WRITTEN:
-                    clients[number].written(value)
+                    clients[connection_id].written(value)
                 elif kind == OPENED:
-                    self._opened(number, *value)
+                    self._opened(connection_id, *value)
                 elif kind == WARNING:
                     log.warning(**value, process="relay")
-                elif number in clients:  # the remaining kind is LOST
-                    clients.pop(number).lost()
+                elif connection_id in clients:  # the remaining kind is LOST
+                    clients.pop(connection_id).lost()
             except Exception:  # a bug on one connection must not close the others
                 log.exception("closing a connection after an internal error")
-                if number in clients:
-                    clients[number].abort()
+                if connection_id in clients:
+                    clients[connection_id].abort()
 
-    def _opened(self, number: int, port: int, extra_info: dict[str, Any]) -> None:
+    def _opened(self, connection_id: int, port: int, extra_info: dict[str, Any]) -> None:
         protocol = self._ports[port].protocol()
-        transport = self._clients[number] = RelayedTransport(self, number, extra_info, protocol)
+        transport = self._clients[connection_id] = RelayedTransport(self, connection_id, extra_info, protocol)
         protocol.connection_made(transport)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.gone.set()
+        self.closed.set()
         while self._clients:
             _, transport = self._clients.popitem()
             transport.lost()
@@ -132,7 +132,7 @@ class Relays:
         try:
             await link.loop.create_unix_connection(lambda: link, sock=ours)
             self._links.add(link)
-            await link.gone.wait()
+            await link.closed.wait()
         finally:
             if link in self._links:
                 self._links.remove(link)
@@ -152,7 +152,7 @@ class Relays:
         )
         assert process.stdin is not None
         with process.stdin:
-            pickle.dump(Orders(link.fileno(), ports, self._backlog, self._handshake_seconds), process.stdin)
+            pickle.dump(RelayConfig(link.fileno(), ports, self._backlog, self._handshake_seconds), process.stdin)
         return process
 
 

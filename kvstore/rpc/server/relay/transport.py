@@ -1,7 +1,6 @@
 """A client's connection to a relay, as a transport in the member.
 
-The relay is the child process that owns the socket. Operations are sent to it over `link`, with the connection's
-number.
+The relay is the child process that owns the socket. Operations are sent to it over `link`, with the connection's ID.
 """
 
 import asyncio
@@ -14,7 +13,7 @@ from kvstore.rpc.server.relay.link import ABORT, CLOSE, DATA, READING, UNWRITTEN
 
 @final
 class RelayedTransport(asyncio.Transport):
-    def __init__(self, link: Link, number: int, extra_info: dict[str, Any], protocol: asyncio.Protocol) -> None:
+    def __init__(self, link: Link, connection_id: int, extra_info: dict[str, Any], protocol: asyncio.Protocol) -> None:
         if "alpn" in extra_info:
             # The relay has done the TLS handshake. Imitate the two methods of SSLObject that report its result.
             certificate = extra_info["peercert"]
@@ -23,7 +22,7 @@ class RelayedTransport(asyncio.Transport):
             extra_info |= {"ssl_object": tls, "sslcontext": tls}
         super().__init__(extra_info)
         self._link = link
-        self._number = number
+        self._connection_id = connection_id
         self._protocol = protocol
         self._unread: deque[bytes] = deque()  # data that was in transit when reading was paused
         self._unwritten_bytes = 0  # sent to the relay, which has not yet reported them as written
@@ -58,7 +57,7 @@ class RelayedTransport(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._is_closing:
             return
-        self._link.send(DATA, self._number, bytes(data))
+        self._link.send(DATA, self._connection_id, bytes(data))
         self._unwritten_bytes += len(data)
         if self._unwritten_bytes > UNWRITTEN_BYTES_MAX and not self._is_full:
             self._is_full = True
@@ -75,7 +74,7 @@ class RelayedTransport(asyncio.Transport):
 
     def pause_reading(self) -> None:
         self._is_reading = False
-        self._link.send(READING, self._number, False)
+        self._link.send(READING, self._connection_id, False)
 
     def resume_reading(self) -> None:
         self._is_reading = True
@@ -84,7 +83,7 @@ class RelayedTransport(asyncio.Transport):
     def _deliver_unread(self) -> None:
         while self._unread and self._is_reading and not self._is_closing:
             self._protocol.data_received(self._unread.popleft())
-        self._link.send(READING, self._number, self._is_reading)
+        self._link.send(READING, self._connection_id, self._is_reading)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol
@@ -98,8 +97,8 @@ class RelayedTransport(asyncio.Transport):
     def close(self) -> None:
         if not self._is_closing:
             self._is_closing = True
-            self._link.send(CLOSE, self._number)
+            self._link.send(CLOSE, self._connection_id)
 
     def abort(self) -> None:
         self._is_closing = True
-        self._link.send(ABORT, self._number)
+        self._link.send(ABORT, self._connection_id)

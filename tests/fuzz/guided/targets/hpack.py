@@ -6,13 +6,13 @@ Both must return the same headers as the hpack library, and reject the blocks th
 import hpack
 
 from kvstore.rpc.http2.frames import Violation
-from kvstore.rpc.http2.headers import KEY, Head, Heads
+from kvstore.rpc.http2.headers import IDEMPOTENCY_HEADER, CallHeaders, HeaderDecoder
 from kvstore.rpc.http2.hpack import Decoder, encode
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header
 from tests.fuzz.guided.support import CUT
 
 MODULES = ("kvstore.rpc.http2.hpack", "kvstore.rpc.http2.headers")
-WORDS = (b"\x00\x0f" + KEY, b"\x00\x0cgrpc-timeout", b"\x00\x02te", b"\x0f\x0d", b"\x3f\xe1\x1f")
+WORDS = (b"\x00\x0f" + IDEMPOTENCY_HEADER, b"\x00\x0cgrpc-timeout", b"\x00\x02te", b"\x0f\x0d", b"\x3f\xe1\x1f")
 
 TIMEOUT = b"grpc-timeout"
 REQUEST = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a"), (b"content-type", b"application/grpc")]
@@ -21,7 +21,9 @@ OUR_LIMITS = ("more than", "comes too late", "a number that is too long")
 
 
 def seeds() -> list[bytes]:
-    calls = [[*REQUEST, (TIMEOUT, b"%dS" % (number // 2)), (KEY, b"k%d" % number)] for number in range(4)]
+    calls = [
+        [*REQUEST, (TIMEOUT, b"%dS" % (number // 2)), (IDEMPOTENCY_HEADER, b"k%d" % number)] for number in range(4)
+    ]
     other = [*REQUEST, (b"token", b"t" * 60), (b"content-length", b"12"), (b"te", b"trailers")]
     indexing, small = hpack.Encoder(), hpack.Encoder()
     small.header_table_size = 100
@@ -29,12 +31,12 @@ def seeds() -> list[bytes]:
         CUT.join(encode(headers) for headers in [*calls, other, other]),
         CUT.join(indexing.encode(headers) for headers in [*calls, other, other]),
         CUT.join(small.encode(headers, huffman=False) for headers in calls),
-        CUT.join([encode([(KEY, b"k"), (b"a", encode([(KEY, b"k")]))])] * 2),
+        CUT.join([encode([(IDEMPOTENCY_HEADER, b"k"), (b"a", encode([(IDEMPOTENCY_HEADER, b"k")]))])] * 2),
     ]
 
 
 def check(data: bytes) -> bool:
-    decoder, heads, library = Decoder(), Heads(), hpack.Decoder(max_header_list_size=1 << 30)
+    decoder, heads, library = Decoder(), HeaderDecoder(), hpack.Decoder(max_header_list_size=1 << 30)
     for block in data.split(CUT):
         try:
             expected = [(bytes(name), bytes(value)) for name, value in library.decode(block, raw=True)]
@@ -52,9 +54,9 @@ def check(data: bytes) -> bool:
     return True
 
 
-def _joined(head: Head) -> list[Header]:
+def _joined(head: CallHeaders) -> list[Header]:
     timeout = [(TIMEOUT, head.timeout)] if head.timeout is not None and len(head.timeout) < ENTRY_BYTES else []
-    return [*head.fields.headers, *timeout, (KEY, head.key)]
+    return [*head.fields.headers, *timeout, (IDEMPOTENCY_HEADER, head.key)]
 
 
 def _comparable(headers: list[Header]) -> tuple[list[Header], list[Header]]:
@@ -62,5 +64,9 @@ def _comparable(headers: list[Header]) -> tuple[list[Header], list[Header]]:
 
     The cache may reorder the timeout and the idempotency key, and treats an empty key as absent.
     """
-    moved = [header for header in headers if header[0] in (TIMEOUT, KEY) and header != (KEY, b"")]
-    return [header for header in headers if header[0] not in (TIMEOUT, KEY)], sorted(moved)
+    moved = [
+        header
+        for header in headers
+        if header[0] in (TIMEOUT, IDEMPOTENCY_HEADER) and header != (IDEMPOTENCY_HEADER, b"")
+    ]
+    return [header for header in headers if header[0] not in (TIMEOUT, IDEMPOTENCY_HEADER)], sorted(moved)

@@ -12,9 +12,18 @@ import hpack
 
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.rpc.http2 import frames
-from kvstore.rpc.http2.connection import PROBE, Connection
-from kvstore.rpc.http2.frames import CONTINUATION, DATA, END_HEADERS, END_STREAM, HEAD, HEAD_BYTES, HEADERS, RST_STREAM
-from kvstore.rpc.http2.headers import Head
+from kvstore.rpc.http2.connection import BANDWIDTH_PING, Connection
+from kvstore.rpc.http2.frames import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FRAME_PREFIX,
+    FRAME_PREFIX_BYTES,
+    HEADERS,
+    RST_STREAM,
+)
+from kvstore.rpc.http2.headers import CallHeaders
 from kvstore.rpc.http2.hpack import encode
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.base import Call
@@ -28,7 +37,7 @@ MODULES = (
     *(f"kvstore.rpc.server.{name}" for name in ("request_parsing", "session", "fast_path")),
     "kvstore.rpc.wire.framing",
 )
-WORDS = (PROBE, b"\x7f\xff\xff\xff", encode([(b"grpc-timeout", b"1n")]), encode([(b"content-length", b"7")]))
+WORDS = (BANDWIDTH_PING, b"\x7f\xff\xff\xff", encode([(b"grpc-timeout", b"1n")]), encode([(b"content-length", b"7")]))
 
 RAW = 0xFF  # a pseudo frame type: the rest of the piece is sent without a frame header
 NEXT_READ = 0xFE  # a pseudo frame type: starts a new read, so the server responds first
@@ -42,15 +51,15 @@ def seeds() -> list[bytes]:
     call = request(b"/s/Call", (b"grpc-timeout", b"9S"), (b"a-bin", b"YQ"), (b"client-api-version", b"3.7"))
     chat, hello = request(b"/s/Chat", (b"grpc-encoding", b"gzip")), framing.frame(b"hello")
     sessions = [
-        [(HEADERS, END_HEADERS, 1, call), (DATA, END_STREAM, 1, hello), (frames.PING, 0, 0, PROBE)],
+        [(HEADERS, END_HEADERS, 1, call), (DATA, END_STREAM, 1, hello), (frames.PING, 0, 0, BANDWIDTH_PING)],
         [
             (HEADERS, frames.PADDED | frames.HAS_PRIORITY, 1, b"\1\0\0\0\0\7" + chat[:9] + b"\0"),
             (CONTINUATION, END_HEADERS, 1, chat[9:]),
             (DATA, 0, 1, framing.compressed_frame(bytes(40_000), framing.GZIP) * 2 + hello[:7]),
             (NEXT_READ, 0, 0, b""),
             (DATA, frames.PADDED, 1, b"\1" + hello[7:] + b"\0"),
-            (frames.WINDOW_UPDATE, 0, 0, frames.number(70_000)),
-            (frames.WINDOW_UPDATE, 0, 1, frames.number(70_000)),
+            (frames.WINDOW_UPDATE, 0, 0, frames.uint32(70_000)),
+            (frames.WINDOW_UPDATE, 0, 1, frames.uint32(70_000)),
             (HEADERS, END_HEADERS | END_STREAM, 1, b""),
         ],
         [
@@ -60,7 +69,7 @@ def seeds() -> list[bytes]:
             (DATA, END_STREAM, 1, hello[3:]),
             (NEXT_READ, 0, 0, b""),
             (HEADERS, END_HEADERS, 3, chat),
-            (RST_STREAM, 0, 3, frames.number(8)),
+            (RST_STREAM, 0, 3, frames.uint32(8)),
             (frames.GOAWAY, 0, 0, bytes(8)),
         ],
     ]
@@ -97,9 +106,9 @@ class _Events:
                 connection.receive(data, self)
         except frames.Violation as violation:
             self.events.append(str(violation))
-        self.events.append(connection.take())
+        self.events.append(connection.take_output())
 
-    def on_request(self, stream_id: int, head: Head) -> None:
+    def on_request(self, stream_id: int, head: CallHeaders) -> None:
         self.events.append((stream_id, head.fields.headers, head.timeout, head.key))
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
@@ -133,9 +142,9 @@ def _check_output(written: bytes) -> set[int]:
     """Assert that the server wrote a valid sequence of frames, and return their types."""
     kinds, begun, ended, at = set(), set(), set(), 0
     while at < len(written):
-        first, flags, stream_id = HEAD.unpack_from(written, at)
+        first, flags, stream_id = FRAME_PREFIX.unpack_from(written, at)
         size, kind = divmod(first, 256)
-        at += HEAD_BYTES + size
+        at += FRAME_PREFIX_BYTES + size
         assert size <= frames.PAYLOAD_BYTES_MAX
         kinds.add(kind)
         if kind == HEADERS:
