@@ -31,6 +31,7 @@ from kvstore.services.tasks import checks as task_checks
 from kvstore.services.tasks import lists as task_lists
 from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import dispatch, subscriptions
+from kvstore.services.topics import messages as topic_messages
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
 from kvstore.state.tasks import options, reads
@@ -158,7 +159,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "| all users and roles | {}": [size(auth.TABLE_BYTES_MAX)],
     # Fields of logged requests
     "the same; {} characters are stored | `TaskFail": [task_rules.ERROR_LENGTH_MAX],
-    "the first {} bytes are stored": [dispatch.KEY_BYTES_MAX],
+    "the first {} bytes are stored": [topic_messages.KEY_BYTES_MAX],
     "{} characters | `Request.request_id`": [writes.REQUEST_ID_LENGTH_MAX],
     "{} characters | `TaskBeat.progress`": [task_rules.PROGRESS_LENGTH_MAX],
     "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],

@@ -129,8 +129,9 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     async def get_expiry(self, key: str) -> float:
         return (await self._client.ttl(self._key(key, "fixed")) or 0) + time.time()
 
-    # A moving window stores one expiring key per hit, plus a running total of all hits. A hit increments the total,
-    # with a maximum computed from the allowance left at the last read. So concurrent hits cannot exceed the limit.
+    # A moving window stores one expiring key per hit, plus a running total that does not shrink when a hit expires.
+    # Suppose that the limit is 10, and that a read finds 7 unexpired hits and a total of 50. Then 3 hits are free, so
+    # the caller increments the total with a maximum of 53. Of all callers that have read this state, at most 3 succeed.
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         total_key = self._key(key, "moving")
@@ -142,6 +143,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
             if amount <= 0:
                 return True
 
+            # The maximum would be wrong if the total had expired, and had begun again at 0, since the read.
             is_same_total = txn.create_revision(total_key).equals(window.create_revision)
             hit: list[txn.AnyRequest] = [
                 txn.increment(total_key, amount, maximum=window.total + free),
@@ -167,9 +169,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         if may_have_expired_hit:
             # A plain read may briefly show an expired key, but a transaction that writes never does. So read the hits
             # again, together with a write that changes nothing.
-            result = await self._client.txn(
-                then=[txn.get(total_key, prefix=True), txn.expire(f"{total_key}/", ttl=None)]
-            )
+            empty_write = txn.expire(f"{total_key}/", ttl=None)  # this key never exists
+            result = await self._client.txn(then=[txn.get(total_key, prefix=True), empty_write])
             kvs = cast(GetResult, result.responses[0]).kvs
 
         if not kvs or kvs[0].key != total_key.encode():  # there is no total
@@ -178,7 +179,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         return _MovingWindow(hits, int(total.value), total.create_revision)
 
     # A sliding window alternates between two counters. Each lives for two periods: first as the current counter, and
-    # then as the previous one.
+    # then as the previous one. With a period of 60 s, a counter with a TTL of 75 s is the current one. If the previous
+    # counter has 8 hits and a TTL of 15 s, a quarter of its period is still inside the window, so it counts as 2 hits.
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         while True:

@@ -109,7 +109,7 @@ class KeepAliveHandler:
         if isinstance(ttls, KvError):
             self._stream.close(ttls)
             return
-        self._stream.send([header + self._encode_response(id_, ttls[at]) for at, id_ in enumerate(ids)])
+        self._stream.send([header + self._encode_response(id_, ttls[index]) for index, id_ in enumerate(ids)])
         if self._pending_batches:
             return
         self._stream.hurry()

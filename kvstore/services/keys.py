@@ -84,9 +84,9 @@ class KeysService:
         valid = parsed(calls, KeysPutRequest.FromString, _check_put)
         self._write(_PUT, [call for call, _ in valid])
 
-    def _write(self, arm: bytes, calls: list[Call]) -> None:
-        """Propose the calls, each wrapped in the KeysOp field with the tag `arm`. Read-only txns are served here."""
-        for call, txn in self._writes.write(Op.KEYS, calls, arm):
+    def _write(self, field_tag: bytes, calls: list[Call]) -> None:
+        """Propose the calls, each wrapped in the KeysOp field with this tag. Read-only txns are served here."""
+        for call, txn in self._writes.write(Op.KEYS, calls, field_tag):
             self._background.start(self._read(call, partial(_read_txn, txn)))
 
     # Reads
@@ -94,9 +94,9 @@ class KeysService:
     def _time_to_live(self, calls: list[Call]) -> None:
         reads = parsed(calls, TimeToLiveRequest.FromString, _check_key)
         if reads:
-            self._server.when_linearizable(partial(self._answer_times, reads), len(reads))
+            self._server.when_linearizable(partial(self._respond_with_ttls, reads), len(reads))
 
-    def _answer_times(self, reads: list[tuple[Call, TimeToLiveRequest]], barrier_error: KvError | None) -> None:
+    def _respond_with_ttls(self, reads: list[tuple[Call, TimeToLiveRequest]], barrier_error: KvError | None) -> None:
         server = self._server
         store = self._server.store
         for call, request in reads:
@@ -111,7 +111,7 @@ class KeysService:
 
     def _find_ttl(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, FindTtlRequest.FromString, _check_key):
-            self._background.start(self._read(call, partial(_find_ttl, request)))
+            self._background.start(self._read(call, partial(_read_first_with_ttl, request)))
 
     def _topics(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, TopicsRequest.FromString):
@@ -136,7 +136,7 @@ async def _read_txn(request: KeysTxnRequest, view: ReadView, who: Identity, mete
     return result.body
 
 
-async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: Meter) -> bytes:
+async def _read_first_with_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: Meter) -> bytes:
     check(view.auth.refuse_read(who, request.key, request.range_end))
     key = await first_with_ttl(view, *range_bounds(request.key, request.range_end))
     return FindTtlResponse(key=key).SerializeToString()

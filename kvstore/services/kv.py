@@ -206,24 +206,22 @@ class KvService:
         for read in reads:
             call, _ = read
             max_staleness_ms = call.text(MAX_STALENESS)
-            refused = None
             if not max_staleness_ms:
-                refused = NOT_SUPPORTED_FOR_LEARNER if only_learner else None
-            elif not (
-                max_staleness_ms.isascii()
-                and max_staleness_ms.isdecimal()
-                and len(max_staleness_ms) <= MAX_STALENESS_DIGITS
-            ):
-                refused = BAD_STALENESS
+                if only_learner:
+                    call.fail(NOT_SUPPORTED_FOR_LEARNER)
+                else:
+                    waiting.append(read)
+                continue
+
+            is_number = max_staleness_ms.isascii() and max_staleness_ms.isdecimal()
+            if not is_number or len(max_staleness_ms) > MAX_STALENESS_DIGITS:
+                call.fail(BAD_STALENESS)
             elif server.reads.staleness(server.now()) * 1000 <= int(max_staleness_ms):
                 local.append(read)
-                continue
             elif not server.leads and server.peers.connected_since(server.leader_id) is None:
-                refused = TOO_STALE  # the barrier needs the leader, so fail at once
-            if refused is None:
-                waiting.append(read)
+                call.fail(TOO_STALE)  # the barrier needs the leader, so fail at once
             else:
-                call.fail(refused)
+                waiting.append(read)
         return waiting
 
     def _read_after_barrier(self, reads: Reads, arrived: float, error: KvError | None) -> None:
@@ -235,8 +233,13 @@ class KvService:
         ranges = [request for _, request in reads if not isinstance(request, TxnRequest)]
         REQUESTS["RANGE", False].observe(Histogram.now() - arrived, len(ranges))
 
-    def _read_now(self, reads: Reads, arrived: float, may_wait: bool = True) -> None:
-        """Serve reads from the current state, or start tasks for long ones. `may_wait` lets threads load cold rows."""
+    def _read_now(self, reads: Reads, arrived: float, may_wait_for_disk: bool = True) -> None:
+        """Serve small reads from the current state at once, and leave these to background tasks:
+
+        - reads of rows that are not cached, unless `may_wait_for_disk` is false;
+        - long reads, and those for whose responses there is no memory yet;
+        - reads that were not prefetched, once this call has produced TURN_BYTES_MAX of large responses.
+        """
         store = self._server.store
         header = self._server.header(store.current_revision)
         has_auth = store.auth.enabled
@@ -248,11 +251,11 @@ class KvService:
         postponed: Reads = []
 
         for position, (call, request) in enumerate(reads):
-            if position == prefetched_until:
-                if may_wait and store.engine.cold.is_active():
-                    self._read_cold(reads[position:], arrived)
+            if position == prefetched_until:  # fetch the keys of the next plain gets together, which is faster
+                if may_wait_for_disk and store.engine.cold.is_active():
+                    self._read_with_cold_cache(reads[position:], arrived)
                     break
-                prefetched_until += READ_AHEAD if position else FIRST_READS
+                prefetched_until += FIRST_READS if position == 0 else READ_AHEAD
                 keys = [key for _, key in reads[position:prefetched_until] if isinstance(key, bytes)]
                 prefetched = store.read_unexpired(keys)
             if call.cancelled:
@@ -285,10 +288,10 @@ class KvService:
                 answered += 1
 
         if postponed:
-            self._background.start(self._read_paced(postponed, arrived))
+            self._background.start(self._read_one_per_turn(postponed, arrived))
         _record_batch_latency(answered, len(reads), arrived, started)
 
-    def _read_cold(self, reads: Reads, arrived: float) -> None:
+    def _read_with_cold_cache(self, reads: Reads, arrived: float) -> None:
         """Serve the reads whose rows are in memory, and start tasks for the other reads."""
         store = self._server.store
         at_once: Reads = []
@@ -304,8 +307,8 @@ class KvService:
                 waiting.append((call, request))
                 rows.append(schema.LATEST + key)
         if waiting:
-            self._background.start(self._read_warmed(waiting, rows, arrived))
-        self._read_now(at_once, arrived, may_wait=False)
+            self._background.start(self._load_rows_and_read(waiting, rows, arrived))
+        self._read_now(at_once, arrived, may_wait_for_disk=False)
 
     def _may_read(self, call: Call, request: Read) -> bool:
         """Whether the caller may read the keys.
@@ -319,21 +322,21 @@ class KvService:
             return False
         return True
 
-    async def _read_warmed(self, reads: Reads, rows: list[bytes], arrived: float) -> None:
+    async def _load_rows_and_read(self, reads: Reads, rows: list[bytes], arrived: float) -> None:
         try:
             await self._server.store.engine.cold.warm(rows)
-            self._read_now(reads, arrived, may_wait=False)
+            self._read_now(reads, arrived, may_wait_for_disk=False)
         except Exception:  # in a background task, nothing else would fail the calls
             log.exception("read failed")
             for call, _ in reads:
                 call.fail(UNEXPECTED)
 
-    async def _read_paced(self, reads: Reads, arrived: float) -> None:
+    async def _read_one_per_turn(self, reads: Reads, arrived: float) -> None:
         """Serve one read per turn of the loop, since thousands of large values would block the loop for seconds."""
         for call, request in reads:
             async with self._pacing_lock:
                 with fail_on_error(call, "read failed"):
-                    self._read_now([(call, request)], arrived, may_wait=False)
+                    self._read_now([(call, request)], arrived, may_wait_for_disk=False)
                 await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
@@ -344,7 +347,7 @@ class KvService:
         started = Histogram.now()
         succeeded = False
         with fail_on_error(call, "read failed"):
-            if not await self._read_view(call, request):
+            if not await self._try_read_from_view(call, request):
                 await self._read_when_there_is_room(call, request)
             succeeded = True
         _record_latency(request, arrived, started, succeeded)
@@ -358,19 +361,19 @@ class KvService:
         deadline = clock() + MEMORY_WAIT_SECONDS
         async with self._memory_wait_lock:
             while clock() < deadline:
-                if await self._read_view(call, request):
+                if await self._try_read_from_view(call, request):
                     return
                 await asyncio.sleep(MEMORY_POLL_SECONDS)
         raise RESPONSE_MEMORY_FULL.fresh()
 
-    async def _read_view(self, call: Call, request: Query) -> bool:
+    async def _try_read_from_view(self, call: Call, request: Query) -> bool:
         """Serve the read from a view. Returns False if other responses leave no memory for it. Raises KvError."""
         async with self._long_reads:
             await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
             meter = Meter(self._server.store.responses, None, lambda: call.cancelled)
             try:
                 # Nobody will read the response of a cancelled call.
-                parts = [b""] if call.cancelled else await self._response(call, request, meter)
+                parts = [b""] if call.cancelled else await self._build_response(call, request, meter)
             except KvError as error:
                 if error != RESPONSE_MEMORY_FULL:
                     raise
@@ -383,7 +386,7 @@ class KvService:
                 call.reply_in_parts(parts)
             return True
 
-    async def _response(self, call: Call, request: Query, meter: Meter) -> list[bytes]:
+    async def _build_response(self, call: Call, request: Query, meter: Meter) -> list[bytes]:
         """Return the response in parts."""
         with self._server.store.view() as view:
             if view.auth.enabled:

@@ -74,22 +74,22 @@ class LeaseService:
         if may_be_full and server.store.feature_level >= LEVEL_DELIVERY:
             # Grant workers their leases even when the store is full. Workers free space by completing tasks, and cannot
             # start without a lease.
-            self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
+            worker_calls = [call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE]
+            self._grant(worker_calls, is_exempt_from_quota=True)
             calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
-        self._grant(calls, request_id="")
+        self._grant(calls, is_exempt_from_quota=False)
 
-    def _grant(self, calls: list[Call], request_id: str) -> None:
-        """Propose grants. `request_id` is WORKER_LEASE for those that are exempt from the quota, and otherwise ""."""
-        granted: list[tuple[Call, bytes]] = []
+    def _grant(self, calls: list[Call], *, is_exempt_from_quota: bool) -> None:
+        grants: list[tuple[Call, bytes]] = []
         # With authentication, `_propose` applies the limit to each user.
         room = len(calls) if self._server.store.auth.enabled else LEASES_MAX - len(self._leases.lessor)
         # Do not validate the requests here. Apply does so, after it has checked the alarms.
         valid = parsed(calls, LeaseGrantRequest.FromString)
-        if self._server.quota.tight and not request_id:
+        if self._server.quota.tight and not is_exempt_from_quota:
             valid = self._server.quota.admit(valid, lambda _: LEASE_BYTES)
 
         for call, request in valid:
-            if len(granted) >= room:
+            if len(grants) >= room:
                 call.fail(TOO_MANY_REQUESTS)
                 continue
             raw = call.request
@@ -98,9 +98,10 @@ class LeaseService:
                 # The TTL is raised here and not in apply, because the minimum depends on this member's settings.
                 request.TTL = ttl_min
                 raw = request.SerializeToString()
-            granted.append((call, raw))
-        if granted:
-            self._propose(Op.LEASE_GRANT, granted, request_id)
+            grants.append((call, raw))
+        if grants:
+            request_id = WORKER_LEASE if is_exempt_from_quota else ""  # this id tells apply of the exemption
+            self._propose(Op.LEASE_GRANT, grants, request_id)
 
     @property
     def _sharing_threshold(self) -> int:
@@ -142,7 +143,7 @@ class LeaseService:
 
     def time_to_live(self, calls: list[Call]) -> None:
         for call, request in parsed(calls, LeaseTimeToLiveRequest.FromString):
-            self._background.start(self._answer(call, self._time_to_live(call, request.keys)))
+            self._background.start(self._respond_with(call, self._time_to_live(call, request.keys)))
 
     async def _time_to_live(self, call: Call, with_keys: bool) -> bytes:
         body = await self._leases.time_to_live(call.request)
@@ -161,9 +162,9 @@ class LeaseService:
 
     def list_(self, calls: list[Call], only_visible: bool = False) -> None:
         for call, _ in parsed(calls, LeaseLeasesRequest.FromString):
-            self._background.start(self._answer(call, self._encode_leases(call, only_visible)))
+            self._background.start(self._respond_with(call, self._encode_leases(call, only_visible)))
 
-    async def _answer(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
+    async def _respond_with(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
         with fail_on_error(call, "lease call failed"):
             body = await work
             call.reply(self._server.header(self._server.store.current_revision) + body)
@@ -184,8 +185,8 @@ class LeaseService:
                     await check_leases(view, who, ids, write=False)
 
         parts: list[bytes] = []
-        for at in range(0, len(ids), LISTED_MAX):
-            for id_ in ids[at : at + LISTED_MAX]:
+        for start in range(0, len(ids), LISTED_MAX):
+            for id_ in ids[start : start + LISTED_MAX]:
                 parts.append(field(_LEASE_TAG, _ID_TAG + varint(id_ % UNSIGNED)))
             await asyncio.sleep(0)
         return b"".join(parts)

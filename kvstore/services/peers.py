@@ -25,7 +25,7 @@ from kvstore.services.permissions import check, check_root, check_user, identify
 from kvstore.state.command import Op
 
 # Clients that predate `only_check` need at most this level, and look for the result of the check in `level`.
-CHECKED_IN_LEVEL_MAX: Final = schema.LEVEL_WORKFLOWS
+OLD_CLIENT_LEVEL_MAX: Final = schema.LEVEL_WORKFLOWS
 
 
 class PeersService(PeersServicer):
@@ -71,19 +71,20 @@ class PeersService(PeersServicer):
         if request.linearizable:
             await server.linearizable()
 
-        needed = request.needed_level
-        usable = 0
-        if server.store.feature_level < needed <= schema.LEVEL_NEWEST:
+        needed_level = request.needed_level
+        reachable_level = 0  # unknown, unless the client needs more than the current level
+        if server.store.feature_level < needed_level <= schema.LEVEL_NEWEST:
             check(server.store.auth.refuse_user(identify(server, context)))
-            await server.features.check_raising(f"feature level {needed}")
-            usable = schema.LEVEL_NEWEST
+            await server.features.check_raising(f"feature level {needed_level}")
+            reachable_level = schema.LEVEL_NEWEST
 
         level = server.store.feature_level
-        is_old_client = not request.only_check and needed <= CHECKED_IN_LEVEL_MAX
+        # A current client reads `usable_level`. An old client would give up unless `level` itself is high enough.
+        is_old_client = not request.only_check and needed_level <= OLD_CLIENT_LEVEL_MAX
         return pb.FeaturesResponse(
             header=server.header_message(revision=0),
-            level=max(level, needed) if is_old_client else level,
-            usable_level=max(level, usable),
+            level=max(level, needed_level) if is_old_client else level,
+            usable_level=max(level, reachable_level),
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
             max_txn_ops=server.config.max_txn_ops,

@@ -27,6 +27,9 @@ log = structlog.get_logger(__name__)
 MALFORMED_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: failed to unmarshal the received message: malformed message")
 TICK_SECONDS_MAX: Final = 1.0
 
+_CANCEL_REQUEST_TAG: Final = b"\x12"
+_PROGRESS_REQUEST_TAG: Final = b"\x1a"
+
 
 @final
 class WatchService:
@@ -51,7 +54,7 @@ class WatchService:
 
     def _check_again(self) -> None:
         for handler in list(self._handlers):
-            handler.check_again()
+            handler.cancel_unauthorized_watches()
 
     async def catch_up(self) -> None:
         while True:
@@ -89,8 +92,8 @@ class WatchHandler:
         # Close the stream if it has more unread bytes than this. The hub's limit covers only events, so control
         # responses to a client that never reads would otherwise pile up.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
-        self._held: list[bytes] = []  # the messages that wait for `_authorize_held`
-        self._held_bytes = 0
+        self._pending: list[bytes] = []  # the messages that wait for `_authorize_pending`
+        self._pending_bytes = 0
         self._authorizing: asyncio.Task[None] | None = None  # runs while a new watch waits for current permissions
 
     def received(self, messages: list[bytes]) -> None:
@@ -99,19 +102,19 @@ class WatchHandler:
             self._handle_all(messages)
             return
 
-        self._held += messages
-        self._held_bytes += sum(map(sys.getsizeof, messages))
-        if self._held_bytes > HELD_BYTES_MAX:
+        self._pending += messages
+        self._pending_bytes += sum(map(sys.getsizeof, messages))
+        if self._pending_bytes > HELD_BYTES_MAX:
             self.stream.close(TOO_MANY_REQUESTS)
         elif self._authorizing is None:
-            self._authorizing = asyncio.create_task(self._authorize_held())
+            self._authorizing = asyncio.create_task(self._authorize_pending())
 
-    async def _authorize_held(self) -> None:
-        """Handle the held messages in order, each by the permissions that were acknowledged before it arrived."""
-        while self._held:
-            messages = self._held
-            self._held = []
-            self._held_bytes = 0
+    async def _authorize_pending(self) -> None:
+        """Handle the pending messages in order, each by the permissions that were acknowledged before it arrived."""
+        while self._pending:
+            messages = self._pending
+            self._pending = []
+            self._pending_bytes = 0
             await self._server.auth.learn_permissions()
             self._handle_all(messages)
         self._authorizing = None
@@ -138,9 +141,9 @@ class WatchHandler:
             self._watches.progress()
 
     def _refusal(self, request: WatchCreateRequest) -> str:
-        """Return why the caller may not create this watch, as etcd's cancel reason, or "" if the watch is allowed.
+        """Check the caller's permission, and register the stream's watches with the user's quota.
 
-        This also registers the stream's watches with the quota of their user.
+        Returns etcd's cancel reason if the watch is refused, and otherwise "".
         """
         server = self._server
         user = ""
@@ -155,7 +158,7 @@ class WatchHandler:
             return _cancel_reason(error)
         return ""
 
-    def check_again(self) -> None:
+    def cancel_unauthorized_watches(self) -> None:
         """After a change of users or roles, cancel the watches whose user may no longer read their keys.
 
         etcd does not do this.
@@ -189,8 +192,8 @@ class WatchHandler:
 
 
 def _may_create(message: bytes) -> bool:
-    """Whether the WatchRequest does not begin with the tag of `cancel_request` or `progress_request`."""
-    return not message.startswith((b"\x12", b"\x1a"))
+    """Whether an encoded WatchRequest may create a watch, judging by its first field."""
+    return not message.startswith((_CANCEL_REQUEST_TAG, _PROGRESS_REQUEST_TAG))
 
 
 def _cancel_reason(error: KvError) -> str:

@@ -63,28 +63,28 @@ class Writes:
         self._background = background
         self._measuring_slots = asyncio.Semaphore(MEASURED_MAX)
 
-    def write(self, op: Op, calls: list[Call], arm: bytes = b"") -> list[tuple[Call, Any]]:
+    def write(self, op: Op, calls: list[Call], field_tag: bytes = b"") -> list[tuple[Call, Any]]:
         """Handle calls of the KV and Keys services. Returns the valid read-only txns, which need no log entry.
 
-        `arm` is the protobuf tag of the KeysOp field in which to wrap each request. It is empty for the KV service.
+        `field_tag` is the protobuf tag of the KeysOp field in which to wrap each request. The KV service has none.
         """
         reads: list[tuple[Call, Any]] = []
         writes: list[tuple[Call, AnyTxn, bool]] = []  # the flag says whether the txn is costly
         for call in calls:
             try:
-                raw = field(arm, call.request) if arm else call.request
+                raw = field(field_tag, call.request) if field_tag else call.request
                 request = _REQUEST_TYPES[op].FromString(raw)
-                txn = txn_of(request)
+                txn = txn_of(request)  # any other write is checked as a txn with one operation
                 assert txn is not None
-                is_txn = request.HasField("request_txn") if op is Op.KEYS else op is Op.TXN
-                max_ops = self._server.config.max_txn_ops if is_txn else None
+                is_explicit_txn = request.HasField("request_txn") if op is Op.KEYS else op is Op.TXN
+                max_ops = self._server.config.max_txn_ops if is_explicit_txn else None
                 is_costly = check_txn(txn, max_ops)
             except DecodeError:
                 call.fail(errors.MALFORMED)
             except KvError as error:
                 call.fail(error)
             else:
-                if is_txn and is_read_only(txn):
+                if is_explicit_txn and is_read_only(txn):
                     reads.append((call, txn))
                 else:
                     writes.append((call, txn, is_costly))
@@ -93,10 +93,10 @@ class Writes:
             writes = [(call, txn, is_costly) for call, txn, is_costly in writes if self._admit_to_quota(call, txn)]
         admitted = []
         for call, txn, is_costly in writes:
-            propose_later = partial(self.propose, op, [call], arm)
+            propose_later = partial(self.propose, op, [call], field_tag)
             if self.admit(call, [txn], is_costly, propose_later):
                 admitted.append(call)
-        self.propose(op, admitted, arm)
+        self.propose(op, admitted, field_tag)
         return reads
 
     def _admit_to_quota(self, call: Call, txn: AnyTxn) -> bool:
@@ -106,8 +106,8 @@ class Writes:
         """
         store = self._server.store
         quota = self._server.quota
-        is_progress = txn_cost(txn) > 0 and only_progress(store.quotas, store.feature_level, txn)
-        if not is_progress:
+        is_subscriber_progress = txn_cost(txn) > 0 and only_progress(store.quotas, store.feature_level, txn)
+        if not is_subscriber_progress:
             # `admit` fails the calls that do not fit, and returns the others.
             return bool(quota.admit([(call, txn)], key_cost))
         if quota.can_drain:
@@ -115,12 +115,12 @@ class Writes:
         call.fail(errors.NO_SPACE)
         return False
 
-    def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, later: Callable[[], None]) -> bool:
+    def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, propose_later: Callable[[], None]) -> bool:
         """Return whether a call with these valid txns may be proposed at once.
 
-        If not, the call is either refused, or checked further in the background and then proposed through `later`.
+        If not, the call is either refused, or measured in the background and then proposed through `propose_later`.
 
-        is_costly: whether `check_txn` has returned True for any of the txns.
+        is_costly: whether a txn may read much. Its cost is then measured first, on the current state.
         """
         try:
             for txn in txns:
@@ -133,17 +133,17 @@ class Writes:
             return False
         if not is_costly:
             return True
-        self._background.start(self._admit_slowly(call, txns, later))
+        self._background.start(self._measure_and_propose(call, txns, propose_later))
         return False
 
-    def propose(self, op: Op, calls: list[Call], arm: bytes = b"") -> None:
-        """Propose valid calls, and respond with their results. `arm` is the KeysOp field that wraps each request."""
+    def propose(self, op: Op, calls: list[Call], field_tag: bytes = b"") -> None:
+        """Propose valid calls, and respond with their results. `field_tag` is as for `write`."""
         proposals = []
-        method = bytes([op]) + arm  # tells equal requests to different methods apart in an idempotency tag
+        method = bytes([op]) + field_tag  # so that equal requests to two methods get different idempotency tags
         auth = self._server.auth if self._server.store.auth.enabled else None
         user = NOBODY.user
         auth_revision = NOBODY.revision
-        done = self.respond
+        respond = self.respond
         for call in calls:
             try:
                 request_id = request_id_of(call)
@@ -155,8 +155,8 @@ class Writes:
             except KvError as error:
                 call.fail(error)
                 continue
-            raw = field(arm, call.request) if arm else call.request
-            proposals.append(Proposal(op, raw, partial(done, call), user, auth_revision, request_id, tag))
+            raw = field(field_tag, call.request) if field_tag else call.request
+            proposals.append(Proposal(op, raw, partial(respond, call), user, auth_revision, request_id, tag))
         if proposals:
             self._server.propose(proposals)
 
@@ -192,13 +192,15 @@ class Writes:
                     "writes; delete in chunks, as `kvctl del --chunk-size` does",
                 )
 
-    async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], later: Callable[[], None]) -> None:
+    async def _measure_and_propose(
+        self, call: Call, costly: Sequence[AnyTxn], propose_later: Callable[[], None]
+    ) -> None:
         with fail_on_error(call, "could not measure a transaction"):
             async with self._measuring_slots:
                 permitted = [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
                 await self._measure(permitted)
             if not call.cancelled:
-                later()
+                propose_later()
 
     async def _measure(self, txns: Sequence[AnyTxn]) -> None:
         """Raise KvError if the txns would cost too much in apply on the current state."""

@@ -31,6 +31,10 @@ RENAMES = {
         ".enforce()": ".drop_messages()",
         ".server.history.prune()": ".server.space.prune_history()",
     },
+    "kvstore/services/topics/window.py": {
+        "dispatch.fed(": "dispatch.queue_length(",
+        "topics.dispatch import fed": "topics.window import queue_length as fed",
+    },
     "kvstore/services/tasks/old_levels.py": {"tasks import checks, lists": "tasks import old_levels as checks, lists"},
 }
 

@@ -20,7 +20,7 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery import queues
-from kvstore.contrib.celery.connection import Connection
+from kvstore.contrib.celery.connection import AutoDeleteQueue, Connection
 from kvstore.contrib.celery.exchanges import EXCHANGE_TYPES, Binding, Exchange, unbind_everywhere
 from kvstore.contrib.celery.messages import Outgoing, decode
 from kvstore.contrib.celery.worker import Worker
@@ -89,7 +89,7 @@ class Channel(StdChannel):  # type: ignore[misc]
             count = partial(queues.count, queue=self._options.task_queue(queue))
             return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
         if auto_delete or exclusive:
-            self.connection.auto_deleted[queue] = durable
+            self.connection.auto_delete_queues[queue] = AutoDeleteQueue(is_durable=durable)
         elif arguments and arguments.keys() & {"x-expires", "x-message-ttl"}:  # it would grow until the store is full
             raise OperationalError(
                 f"the durable queue {queue!r} and its messages cannot expire; remove its expires and message_ttl, "
@@ -133,7 +133,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         if if_unused and consumers:
             return
 
-        self.connection.auto_deleted.pop(queue, None)
+        self.connection.auto_delete_queues.pop(queue, None)
         if temporary := self.connection.temporary_queues.pop(queue, None):
             temporary.close()
         else:

@@ -4,7 +4,7 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeVar, final
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError
@@ -21,6 +21,12 @@ R = TypeVar("R")
 TURN_SECONDS: Final = 0.005
 
 
+class AutoDeleteQueue(NamedTuple):
+    """A queue that was declared as exclusive or auto-delete. Its binding decides whether it is temporary."""
+
+    is_durable: bool
+
+
 @final
 class Connection:
     def __init__(self, owner: Any, url: str, options: Options) -> None:
@@ -29,7 +35,7 @@ class Connection:
         self.channel_ids = itertools.count(1)
         self.open_channels: set[Any] = set()
         self.exchange_types: dict[str, str] = {}
-        self.auto_deleted: dict[str, bool] = {}  # whether each exclusive or auto-delete queue is durable
+        self.auto_delete_queues: dict[str, AutoDeleteQueue] = {}  # by name
         self.temporary_queues: dict[str, TemporaryQueue] = {}
         self._url = url
         self._process = os.getpid()
@@ -57,10 +63,10 @@ class Connection:
     def temporary_queue_for(self, binding: Binding) -> TemporaryQueue | None:
         """Return the binding's temporary queue, creating it on first use. Returns None for a task queue."""
         queue = binding.queue
-        if queue not in self.auto_deleted:
+        if queue not in self.auto_delete_queues:
             return None
         # A durable queue may be shared among workers, except that Kombu's `Broadcast` declares its own as durable too.
-        is_durable = self.auto_deleted[queue]
+        is_durable = self.auto_delete_queues[queue].is_durable
         if is_durable and binding.exchange_type != "fanout":
             return None
         return self.temporary_queues.setdefault(queue, TemporaryQueue(queue, self.inbox))

@@ -45,11 +45,11 @@ class Worker:
         self._deliver = deliver
         self._session = Session(client, ttl, outlasts_outages=True)
         self._unacknowledged: dict[str, TaskAttempt] = {}  # by task id
-        self._acks: list[tuple[str, int]] = []  # the ids and tokens that the cluster has not confirmed yet
+        self._unconfirmed_acks: list[tuple[str, int]] = []  # task ids with their fencing tokens
         # A new stream resends attempts, and may do so while their acknowledgements are under way. So this
         # keeps the fencing tokens of the messages that were last acknowledged or rejected.
-        self._settled: OrderedDict[int, None] = OrderedDict()
-        self._reports: set[asyncio.Task[None]] = set()
+        self._settled_tokens: OrderedDict[int, None] = OrderedDict()
+        self._senders: set[asyncio.Task[None]] = set()
         self._is_in_outage = False
 
     async def start(self, queues: list[str], capacity: int) -> None:
@@ -76,18 +76,18 @@ class Worker:
             await self._session.run(self._read())
         except (SessionExpired, NotFound):
             self._unacknowledged.clear()
-            self._fail(SessionExpired("the worker's lease has expired, and its messages were requeued"))
+            self._raise_in_consumer(SessionExpired("the worker's lease has expired, and its messages were requeued"))
         except ClientError as error:
-            self._fail(error)
+            self._raise_in_consumer(error)
 
-    def _fail(self, error: ClientError) -> None:
+    def _raise_in_consumer(self, error: ClientError) -> None:
         self._inbox.fail(for_kombu(error, f"consume from the queues {self._queues}"))
 
     async def _read(self) -> None:
         async for response in self._stream:
             deliveries = []
             for attempt in response.attempts:
-                if attempt.token in self._settled:
+                if attempt.token in self._settled_tokens:
                     continue
                 # If a message that the consumer still holds is assigned again, only its token changes.
                 if attempt.task.id not in self._unacknowledged:
@@ -104,15 +104,16 @@ class Worker:
 
     def acknowledge(self, id_: str) -> None:
         if id_ in self._unacknowledged:
-            self._acks.append((id_, self._settle(id_)))
-            if len(self._acks) == 1:  # otherwise `_send_acks` is running, and takes this one too
-                self._start_report(self._send_acks())
+            is_sending = bool(self._unconfirmed_acks)  # `_send_acks` runs until this list is empty
+            self._unconfirmed_acks.append((id_, self._settle(id_)))
+            if not is_sending:
+                self._send_in_background(self._send_acks())
 
     async def _send_acks(self) -> None:
         """Send one request at a time, so that the acknowledgements of a busy worker share a log entry."""
-        while batch := self._acks[:CAPACITY_MAX]:
-            await self._report(partial(self._client.tasks.complete_many, batch))
-            del self._acks[: len(batch)]
+        while batch := self._unconfirmed_acks[:CAPACITY_MAX]:
+            await self._send_with_retries(partial(self._client.tasks.complete_many, batch))
+            del self._unconfirmed_acks[: len(batch)]
 
     def requeue(self, id_: str, *, is_leaving: bool = False) -> None:
         # With a delay, the cluster counts the release, and so the next consumer learns that this is a redelivery.
@@ -124,22 +125,22 @@ class Worker:
     def _reject(self, id_: str, **options: Any) -> None:
         if id_ in self._unacknowledged:
             send = partial(self._client.tasks.fail, id_, self._settle(id_), **options)
-            self._start_report(self._report(send))
+            self._send_in_background(self._send_with_retries(send))
 
     def _settle(self, id_: str) -> int:
         """Stop holding a message, and return its fencing token."""
         token = self._unacknowledged.pop(id_).token
-        self._settled[token] = None
-        if len(self._settled) > SETTLED_MAX:
-            self._settled.popitem(last=False)
+        self._settled_tokens[token] = None
+        if len(self._settled_tokens) > SETTLED_MAX:
+            self._settled_tokens.popitem(last=False)
         return token
 
-    def _start_report(self, sending: Coroutine[Any, Any, None]) -> None:
-        report = asyncio.create_task(sending)
-        self._reports.add(report)
-        report.add_done_callback(self._reports.discard)
+    def _send_in_background(self, sending: Coroutine[Any, Any, None]) -> None:
+        sender = asyncio.create_task(sending)
+        self._senders.add(sender)
+        sender.add_done_callback(self._senders.discard)
 
-    async def _report(self, send: Callable[[], Awaitable[object]]) -> None:
+    async def _send_with_retries(self, send: Callable[[], Awaitable[object]]) -> None:
         while True:
             try:
                 await send()
@@ -149,7 +150,7 @@ class Worker:
             except (StaleAttempt, NotFound):
                 pass  # the cluster has already taken the message back
             except ClientError as error:
-                self._fail(error)
+                self._raise_in_consumer(error)
             return
 
     async def close(self) -> None:
@@ -159,7 +160,7 @@ class Worker:
             self.requeue(id_, is_leaving=True)
         try:
             async with asyncio.timeout(self._ttl):
-                await asyncio.gather(*self._reports)
+                await asyncio.gather(*self._senders)
         except TimeoutError:
             log.warning("stopping although the cluster is unreachable; acknowledged messages may run again")
         self._unacknowledged.clear()

@@ -93,10 +93,10 @@ class KvstoreBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> "base.TaskResult[Any]":
-        return self._result(*loop_thread().run(self._read(str(result_id))))
+        return self._build_result(*loop_thread().run(self._read(str(result_id))))
 
     async def aget_result(self, result_id: str) -> "base.TaskResult[Any]":
-        return self._result(*await loop_thread().run_async(self._read(str(result_id))))
+        return self._build_result(*await loop_thread().run_async(self._read(str(result_id))))
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Report mistakes in the settings, without connecting to the cluster."""
@@ -146,7 +146,7 @@ class KvstoreBackend(BaseTaskBackend):
             raise TypeError("'args' must be a list")
         if ("cron" in entry) == ("every" in entry):
             raise ValueError("give either 'cron' or 'every'")
-        message = self._message(records.find_task(path, name), args, kwargs, enqueued_at=None)
+        message = self._build_message(records.find_task(path, name), args, kwargs, enqueued_at=None)
         app.declare_schedule(name, message, **entry)
 
     def _prepare(
@@ -154,12 +154,12 @@ class KvstoreBackend(BaseTaskBackend):
     ) -> "tuple[Task, base.TaskResult[T]]":
         """Return the message to submit, and a result that shows the arguments as a worker will decode them."""
         task = _with_absolute_time(task)
-        message = self._message(task, args, kwargs, enqueued_at=time.time())
+        message = self._build_message(task, args, kwargs, enqueued_at=time.time())
         stored_args, keywords = json.loads(message.payload)
         enqueued, stored_kwargs = records.split(self.alias, keywords)
         return message, records.task_result(task, message.id, enqueued, stored_args, stored_kwargs)
 
-    def _message(
+    def _build_message(
         self, task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any], enqueued_at: float | None
     ) -> Task:
         self.validate_task(task)
@@ -214,7 +214,7 @@ class KvstoreBackend(BaseTaskBackend):
             raise exceptions.TaskResultDoesNotExist(id_) from None
         return info, runs
 
-    def _result(self, info: TaskInfo, runs: list[Run]) -> "base.TaskResult[Any]":
+    def _build_result(self, info: TaskInfo, runs: list[Run]) -> "base.TaskResult[Any]":
         try:
             task = records.find_task(info.name, info.id)
             args, keywords = json.loads(info.payload or b"[[], {}]")

@@ -51,7 +51,7 @@ def load_in_child(alias: str) -> App:
 def worker_app(backend: KvstoreBackend) -> App:
     """Return an app with which a `Worker` runs the backend's tasks."""
     app = backend.settings.new_app()
-    app.functions = _Functions(backend, app)
+    app.functions = _ImportingRegistry(backend, app)
 
     def send_finished(id_: str) -> None:
         try:
@@ -79,7 +79,7 @@ def worker_app(backend: KvstoreBackend) -> App:
 
 
 @final
-class _Functions(dict[str, TaskFunction[..., Any]]):
+class _ImportingRegistry(dict[str, TaskFunction[..., Any]]):
     """Imports each task when it first arrives, because Django has no registry of tasks."""
 
     def __init__(self, backend: KvstoreBackend, app: App) -> None:
@@ -96,12 +96,12 @@ class _Functions(dict[str, TaskFunction[..., Any]]):
             except (Exception, SystemExit) as error:
                 log.warning("could not import task", name=name, error=repr(error))
                 return False
-            self[name] = TaskFunction(_Function(self._backend, task).run, name, options={}, app=self._app)
+            self[name] = TaskFunction(_TaskRunner(self._backend, task).run, name, options={}, app=self._app)
         return super().__contains__(name)
 
 
 @final
-class _Function:
+class _TaskRunner:
     def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]") -> None:
         self._backend = backend
         self._task = task
@@ -112,12 +112,15 @@ class _Function:
         sender = type(self._backend)
         enqueued, kwargs = records.split(self._backend.alias, keywords)
         if enqueued.time is None and enqueued.queue is None:  # submitted without Django's settings, as by kvctl
-            enqueued = replace(enqueued, retries=self._check_options(attempt._task))
+            submitted = attempt._task
+            self._warn_of_missing_options(submitted)
+            enqueued = replace(enqueued, retries=submitted.retries if submitted.HasField("retries") else None)
         task = records.as_enqueued(self._task, enqueued)
-        runs = _Runs(self._backend.settings, attempt)
+        history = _AttemptHistory(self._backend.settings, attempt)
+        history.record_start()
 
         def result(status: str, finished: float | None = None, value: object = None) -> "base.TaskResult[Any]":
-            return records.task_result(task, attempt.id, enqueued, args, kwargs, runs.all, status, finished, value)
+            return records.task_result(task, attempt.id, enqueued, args, kwargs, history.runs, status, finished, value)
 
         started = result("RUNNING")
         signals.task_started.send_robust(sender, task_result=started)
@@ -132,7 +135,7 @@ class _Function:
             if attempt.is_cancelled:  # the worker has already decided this attempt's outcome
                 raise
             failure = Failure.of(error)
-            runs.fail(error, failure)
+            history.record_failure(error, failure)
             is_result_invalid = has_returned and isinstance(error, TypeError | ValueError)  # a retry cannot cure that
             if not is_result_invalid and not _is_final(failure, attempt, enqueued.retries):
                 raise
@@ -141,16 +144,15 @@ class _Function:
             raise NonRetryable(failure.summary) from error
         if not attempt.is_cancelled:
             signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
-        return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
+        return {"value": value, "runs": [asdict(run) for run in history.move_to_result()]}
 
-    def _check_options(self, task: Task) -> int | None:
-        """Log a warning if the task lacks options that the backend has. Return the task's own `retries`."""
+    def _warn_of_missing_options(self, task: Task) -> None:
+        """Log a warning if the task lacks options that the backend has."""
         task_options = {field.name.removesuffix("_ms") for field, _ in task.ListFields()}
         lacking = ", ".join(name for name in self._backend.settings.task if name not in task_options)
         if lacking:
             event = "OPTIONS apply only to tasks that Django enqueues; repeat them in the schedule or submission"
             log_once(log, event, name=task.name, options=lacking)
-        return task.retries if "retries" in task_options else None
 
 
 def _call(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -176,8 +178,8 @@ def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool
 
 
 @final
-class _Runs:
-    """The records of a task's attempts, up to the current one. The constructor stores the current attempt's start."""
+class _AttemptHistory:
+    """The records of a task's attempts, up to the current one."""
 
     def __init__(self, options: Options, attempt: Attempt) -> None:
         self._options = options
@@ -185,30 +187,37 @@ class _Runs:
         self._prefix = django_prefix(attempt.id, options.prefix)
         self._key = f"{self._prefix}{attempt.token:016x}"  # fencing tokens grow, so the keys sort by attempt
         self._is_saved = False
-        self.all = [Run(f"{socket.gethostname()[:50]}:{os.getpid()}", time.time())]
-        loop_thread().run(self._save())
+        self._earlier: list[Run] = []
+        self._current = Run(worker=f"{socket.gethostname()[:50]}:{os.getpid()}", time=time.time())
 
-    def fail(self, error: BaseException, failure: Failure) -> None:
-        self.all[-1] = replace(self.all[-1], exception_class=records.class_path(type(error)), traceback=failure.error)
-        loop_thread().run(self._save())
+    @property
+    def runs(self) -> list[Run]:
+        return [*self._earlier, self._current]
 
-    def complete(self) -> Sequence[Run]:
+    def record_start(self) -> None:
+        loop_thread().run(self._save_and_load())
+
+    def record_failure(self, error: BaseException, failure: Failure) -> None:
+        self._current = replace(self._current, exception_class=records.class_path(type(error)), traceback=failure.error)
+        loop_thread().run(self._save_and_load())
+
+    def move_to_result(self) -> Sequence[Run]:
         """Return the attempts' records for the task's result. Their keys are deleted when the task completes."""
         if self._is_saved:
             self._attempt.delete(self._prefix, prefix=True)
-        return records.shortened(self.all)
+        return records.shortened(self.runs)
 
-    async def _save(self) -> None:
-        """Store the current attempt, which is the last of `all`, and load the earlier ones into `all`.
+    async def _save_and_load(self) -> None:
+        """Store the current attempt, and load the earlier ones.
 
         An error is only logged, because failed bookkeeping must not fail the task.
         """
         ttl = self._options.keep_seconds + RUN_SLACK_SECONDS
-        put = txn.put(self._key, json.dumps(asdict(self.all[-1])), ttl=ttl)
+        put = txn.put(self._key, json.dumps(asdict(self._current)), ttl=ttl)
         try:
             result = await self._options.client.txn(then=[txn.get(self._prefix, range_end=self._key), put])
         except ClientError as error:
             log.warning("could not record task attempt", task=self._attempt.id, reason=error.message)
             return
         self._is_saved = True
-        self.all[:-1] = records.read_runs(cast(GetResult, result.responses[0]))
+        self._earlier = records.read_runs(cast(GetResult, result.responses[0]))

@@ -42,19 +42,19 @@ class Records:
         stored = await self._client.get(self._records + path)
         if not stored.kvs:
             return None, 0
-        return await self._resolve(stored.kvs[0])
+        return await self._read_value(stored.kvs[0])
 
     async def read_all(self, prefix: bytes) -> dict[bytes, bytes]:
         """Return the values of the records whose paths have this prefix. They are read in the order of their paths."""
         values = {}
         async for record in Scan(self._client, self._records + prefix):
-            value, _ = await self._resolve(record)
+            value, _ = await self._read_value(record)
             if value is None:  # a concurrent delete is under way, so discard the partial result
                 return {}
             values[record.key.removeprefix(self._records)] = value
         return values
 
-    async def _resolve(self, record: KeyValue) -> tuple[bytes | None, int]:
+    async def _read_value(self, record: KeyValue) -> tuple[bytes | None, int]:
         """Return a record's value and revision. If it is replaced while its parts are read, follow the new record."""
         if record.value.startswith(_WHOLE):
             return record.value.removeprefix(_WHOLE), record.mod_revision
@@ -71,7 +71,7 @@ class Records:
             )
         if not current.kvs:
             return None, 0
-        return await self._resolve(current.kvs[0])
+        return await self._read_value(current.kvs[0])
 
     async def write(
         self, path: bytes, value: bytes, *, revision: int | None = None, also: Sequence[txn.Request] = ()
@@ -96,28 +96,29 @@ class Records:
         self, path: bytes, value: bytes, part_bytes: int, revision: int | None, also: Sequence[txn.Request]
     ) -> bool:
         key = self._records + path
-        parts = self._parts + path
+        all_parts = self._parts + path
         conditions = [] if revision is None else [txn.mod_revision(key).equals(revision)]
         if len(value) <= part_bytes:
-            then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(parts, prefix=True), *also]
+            then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(all_parts, prefix=True), *also]
             return (await self._client.txn(conditions, then)).succeeded
 
         upload = uuid4().hex.encode() + b"/"
+        own_parts = all_parts + upload
         record = b"%b%b %d" % (_SPLIT, upload, ceil(len(value) / part_bytes))
-        discard = [txn.delete(parts + upload, prefix=True)]
+        discard = [txn.delete(own_parts, prefix=True)]
         try:
-            keys = await self._upload(parts + upload, value, part_bytes)
+            keys = await self._upload(own_parts, value, part_bytes)
             # It is enough to check the first part: it expires before the others, and a deletion removes all parts.
             conditions.append(txn.version(keys[0]).greater(0))
             then = [
                 txn.put(key, record),
                 # Delete the parts of all other uploads, which sort before or after this one.
-                txn.delete(parts, parts + upload),
-                txn.delete(prefix_end(parts + upload), prefix_end(parts)),
-                _nested([txn.expire(part, ttl=None) for part in keys]),
+                txn.delete(all_parts, own_parts),
+                txn.delete(prefix_end(own_parts), prefix_end(all_parts)),
+                _as_nested_txns([txn.expire(part, ttl=None) for part in keys]),
                 *also,
             ]
-            return (await self._client.txn(conditions, then, discard)).succeeded
+            return (await self._client.txn(conditions, then, otherwise=discard)).succeeded
         except Unavailable:
             raise  # trying to delete the parts would only delay the error
         except ClientError:
@@ -141,7 +142,7 @@ class Records:
         return [txn.delete(self._records + prefix, prefix=True), txn.delete(self._parts + prefix, prefix=True)]
 
 
-def _nested(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
+def _as_nested_txns(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
     """Split n operations into about sqrt(n) nested transactions.
 
     --max-txn-ops counts only the operations along one path of nesting, so this keeps the transaction under that limit.

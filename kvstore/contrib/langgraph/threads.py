@@ -5,8 +5,11 @@
     by-namespace/THREAD/NAMESPACE/ID            a summary of the checkpoint
     by-thread/THREAD/ID/NAMESPACE               the same
 
-ID is encoded so that the newest checkpoint sorts first, because a member reads a whole range to sort it in descending
-order. A checkpoint and its two index entries are written and deleted in one transaction.
+ID is encoded so that the newest checkpoint sorts first. A descending read would be slow, because a member reads the
+whole range to sort it. A checkpoint and its two index entries are written and deleted in one transaction.
+
+A *channel* is one field of a graph's state. The value of a *delta channel* is stored in only some checkpoints. For the
+others, LangGraph goes back to the nearest ancestor that has the value, and replays the writes since then.
 """
 
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -110,7 +113,7 @@ class Threads:
         stored = None  # assume that nothing is stored yet, since most tasks write only once
         revision = 0  # that of a record which does not exist
         while True:
-            merged = _merge(_decode_writes(stored), writes)
+            merged = _merge_writes(_decode_writes(stored), writes)
             value = packb([tuple(write) for write in merged])
             if not merged or value == stored:
                 return
@@ -135,7 +138,7 @@ class Threads:
             return
 
         count = 0
-        async for address, summary in self._summaries(query):
+        async for address, summary in self._read_summaries(query):
             # A summary can rule a checkpoint out without reading it, unless its metadata was too large to include.
             if summary.metadata and not query.matches_metadata(summary.metadata):
                 continue
@@ -154,12 +157,12 @@ class Threads:
 
     async def delete_runs(self, runs: Collection[str]) -> None:
         if runs:
-            addresses = [address async for address, summary in self._summaries(Query()) if summary.run in runs]
+            addresses = [address async for address, summary in self._read_summaries(Query()) if summary.run in runs]
             await map_concurrently(self._delete, addresses)
 
     async def copy(self, source: str, target: str) -> None:
         """Copy a thread, oldest checkpoint first, so that an interrupted copy is still a valid earlier state."""
-        for address in reversed([address async for address, _ in self._summaries(Query(source))]):
+        for address in reversed([address async for address, _ in self._read_summaries(Query(source))]):
             if saved := await self.get(address):
                 copy = address._replace(thread=target)
                 tasks: dict[str, list[Write]] = {}
@@ -172,22 +175,22 @@ class Threads:
     async def keep_latest(self, threads: Sequence[str]) -> None:
         """Delete old checkpoints. Keep each namespace's latest one, and the ancestors that its delta channels need."""
         for thread in threads:
-            addresses = [address async for address, _ in self._summaries(Query(thread))]
+            addresses = [address async for address, _ in self._read_summaries(Query(thread))]
             latest = {address.namespace: address for address in reversed(addresses)}  # the newest is set last
-            kept = {needed for address in latest.values() async for needed in self._needed_by(address)}
+            kept = {needed for address in latest.values() async for needed in self._with_needed_ancestors(address)}
             await map_concurrently(self._delete, [address for address in addresses if address not in kept])
 
-    async def _needed_by(self, address: Address) -> AsyncIterator[Address]:
+    async def _with_needed_ancestors(self, address: Address) -> AsyncIterator[Address]:
         """Yield the checkpoint, and its ancestors back to a stored value of each of its delta channels."""
         saved = await self.get(address)
         if saved is None:
             return
 
-        missing = set(saved.state.replayed_channels)
+        channels_without_value = set(saved.state.replayed_channels)
         while saved is not None:
             yield saved.address
-            missing.difference_update(saved.state.stored_channels)
-            if not missing or not saved.state.parent:
+            channels_without_value.difference_update(saved.state.stored_channels)
+            if not channels_without_value or not saved.state.parent:
                 return
             saved = await self.get(address._replace(id=saved.state.parent))
 
@@ -204,7 +207,7 @@ class Threads:
             b"%b%b/%b/%b" % (self._by_thread, thread, id_, namespace),
         )
 
-    async def _summaries(self, query: Query) -> AsyncIterator[tuple[Address, Summary]]:
+    async def _read_summaries(self, query: Query) -> AsyncIterator[tuple[Address, Summary]]:
         """Yield the index entries that match the query's thread, namespace, id and `before`."""
         # Choose the index and the range that fit the query best. `matches_address` checks the rest.
         index = self._by_thread
@@ -250,7 +253,7 @@ def _decode_writes(value: bytes | None) -> list[Write]:
     return [Write(*_restore_tuples(write)) for write in unpackb(value)] if value else []
 
 
-def _merge(stored: Sequence[Write], new: Sequence[Write]) -> list[Write]:
+def _merge_writes(stored: Sequence[Write], new: Sequence[Write]) -> list[Write]:
     by_position = {write.position: write for write in stored}
     taken = {position for position in by_position if position >= 0}
     for write in new:

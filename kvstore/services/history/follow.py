@@ -36,7 +36,7 @@ async def follow(
     async with aclosing(new_spans(hub, key, range_end, request.from_revision)) as spans:
         async for first, last in spans:
             if first <= last:
-                async for response in _changes(hub, request, parts, first, last):
+                async for response in _read_span(hub, request, parts, first, last):
                     yield response
             elif caught_up:
                 yield FollowResponse(revision=last)  # an empty span only reports progress
@@ -62,19 +62,22 @@ async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> 
 
     The first span covers all existing revisions. An empty span (first > last) means that nothing has changed up to its
     last revision. Raises KvError if the key range is empty.
+
+    For example, from revision 5 in a store at revision 9, the first span is (5, 9). A change in the range at revision
+    12 then gives (12, 12). If only other keys change up to revision 20, a progress notification gives (21, 20).
     """
     covered = max(first - 1, 0)  # the last revision that a yielded span has covered
     while True:
         newest = max(covered, hub.store.current_revision)
         yield covered + 1, newest
         covered = newest
-        async with aclosing(_watched(hub, key, range_end, covered + 1)) as spans:
+        async with aclosing(_watch_spans(hub, key, range_end, covered + 1)) as spans:
             async for span in spans:
                 yield span
                 _, covered = span
 
 
-async def _changes(
+async def _read_span(
     hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None, first: int, last: int
 ) -> AsyncGenerator[FollowResponse, None]:
     """Yield the changes of these revisions. There is always at least one response, which reports the progress."""
@@ -101,7 +104,7 @@ async def _changes(
     yield pending
 
 
-async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
+async def _watch_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
     """Yield the spans that a watch reports, until the watch is cancelled by a compaction or for lack of memory.
 
     The caller then catches up from the history.

@@ -165,7 +165,7 @@ class HistoryService(HistoryServicer):
         # `metered` counts each batch against the member's memory for responses.
         batches = metered(_read_each_part(partial(state_at, store), parts, revision), store.responses, len)
         yield make_response(warning=pruned_warning(store, revision, parts))
-        async with aclosing(limited(batches, request.limit)) as pages:
+        async with aclosing(_limit_batches(batches, request.limit)) as pages:
             async for kvs, more in pages:
                 shown = map(without_value, kvs) if request.keys_only else kvs
                 yield make_response(kvs=map(KeyValue.FromString, shown), more=more)
@@ -199,7 +199,7 @@ class HistoryService(HistoryServicer):
         yield make_response(
             warning=pruned_warning(store, from_revision, parts) or pruned_warning(store, to_revision, parts)
         )
-        async with aclosing(limited(batches, request.limit)) as pages:
+        async with aclosing(_limit_batches(batches, request.limit)) as pages:
             async for pairs, more in pages:
                 sides = [(after, before) for before, after in pairs] if is_backward else pairs
                 yield make_response(differences=starmap(difference, sides), more=more)
@@ -350,19 +350,21 @@ def _resolve_revision(store: MvccStore, parts: list[Bounds], revision: int, time
     return revision
 
 
-async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
-    """Yield (items, is_truncated) for each list, stopping after `limit` items in total (0: no limit).
+async def _limit_batches(
+    source: AsyncGenerator[list[T], None], limit: int
+) -> AsyncGenerator[tuple[list[T], bool], None]:
+    """Yield (items, is_truncated) for each batch, stopping after `limit` items in total (0: no limit).
 
-    An empty list is a heartbeat.
+    An empty batch is a heartbeat.
     """
-    left = limit
-    async with aclosing(with_heartbeats(lists)) as batches:
+    remaining = limit
+    async with aclosing(with_heartbeats(source)) as batches:
         async for batch in batches:
             items = batch or []
-            if limit > 0 and len(items) > left:
-                yield items[:left], True
+            if limit > 0 and len(items) > remaining:
+                yield items[:remaining], True
                 return
-            left -= len(items)
+            remaining -= len(items)
             yield items, False
 
 
@@ -371,7 +373,7 @@ async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T |
     next_item: asyncio.Task[T | None] | None = None
     try:
         while True:
-            next_item = asyncio.create_task(_next(source))
+            next_item = asyncio.create_task(_next_or_none(source))
             while not await _finishes_within(next_item, HEARTBEAT_SECONDS):
                 yield None
             item = next_item.result()
@@ -390,5 +392,5 @@ async def _finishes_within(task: asyncio.Task[T], seconds: float) -> bool:
     return bool(finished)
 
 
-async def _next(source: AsyncGenerator[T, None]) -> T | None:
+async def _next_or_none(source: AsyncGenerator[T, None]) -> T | None:
     return await anext(source, None)

@@ -1,4 +1,8 @@
-"""Encodes attempts for the streams of workers."""
+"""Encodes attempts for the streams of workers.
+
+A consumer group's message is a task too. Its id contains the offset of a change in the history: a revision, and the
+position within that revision (`sub`). The change itself is read from the history each time that the message is sent.
+"""
 
 from typing import Final, final
 
@@ -30,12 +34,12 @@ _JOURNAL_TAG: Final = b"\x42"
 _AWAITS_START: Final = TaskAttempt(awaits_start=True).SerializeToString()
 
 
-def check_redeliverable(store: MvccStore, who: Identity, id_: str) -> None:
+def check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
     """Raise KvError for a dead letter whose message is gone. Call it before proposing a retry."""
-    status = read_status(store, id_)
+    status = read_status(store, task_id)
     if status is None or status.state != TaskState.FAILED:
         return
-    offset = message_offset(id_)
+    offset = message_offset(task_id)
     if offset is None or not is_subscription(status.task.queue):
         return
     revision, sub = offset
@@ -59,21 +63,19 @@ class AttemptEncoder:
         self._records: Records | None = None
 
     def encode(self, delivery: Delivery) -> bytes:
-        """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf.
-
-        `delivery` is the ledger's record of the attempt: `item` is the task's id, and `number` the fencing token.
-        """
-        id_ = delivery.item
-        parts = [field(_TASK_TAG, self._tasks.definition(id_))]  # the task is stored encoded
-        parts += [_TOKEN_TAG, varint(delivery.number), _NUMBER_TAG, varint(delivery.attempt)]
+        """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf."""
+        task_id = delivery.item
+        fencing_token = delivery.number
+        parts = [field(_TASK_TAG, self._tasks.definition(task_id))]  # the task is stored encoded
+        parts += [_TOKEN_TAG, varint(fencing_token), _NUMBER_TAG, varint(delivery.attempt)]
 
         if is_subscription(delivery.queue):
-            change = self._change(id_)
+            change = self._encode_change(task_id)
             if change:
                 parts.append(field(_CHANGE_TAG, change))
         # A new workflow run comes with its empty journal, which saves the worker a request.
         if is_run(delivery.listing):
-            journal = self._tasks.empty_journal(id_)
+            journal = self._tasks.empty_journal(task_id)
             if journal is not None:
                 parts.append(field(_JOURNAL_TAG, journal.SerializeToString()))
         if delivery.awaits_start:
@@ -83,9 +85,9 @@ class AttemptEncoder:
             parts.append(rare_fields.SerializeToString())
         return field(_ATTEMPT_TAG, b"".join(parts))
 
-    def _change(self, id_: str) -> bytes:
+    def _encode_change(self, task_id: str) -> bytes:
         """Return the encoded Change of a message, or b"" for an ordinary task or a pruned or erased message."""
-        offset = message_offset(id_)
+        offset = message_offset(task_id)
         if offset is None:
             return b""
         row = schema.event_row(*offset)

@@ -65,7 +65,7 @@ class BackupJob:
         # The listing is only a probe. It fails if the folder has vanished and there is no --backup-url.
         await in_daemon_thread(local.list)
         await self._refuse_if_encrypted(local)
-        schedules = await self._keep_by_schedule()
+        keep_by_schedule = await self._keep_by_schedule()
 
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
@@ -78,15 +78,15 @@ class BackupJob:
                 await self._refuse_if_encrypted(destination)
                 await in_daemon_thread(partial(destination.upload, name, path))
             except BackupError:
-                await _prune(local, header, keep, schedules, has_failed=True)
+                await _prune(local, header, keep, keep_by_schedule, has_failed=True)
                 raise
             result["url"] = destination.url(name)
             buckets.append(destination)
         await in_daemon_thread(partial(_move, path, path.with_name(name)))  # drops the prefix UNCOPIED
 
-        reports = [await _prune(bucket, header, keep, schedules, has_failed=False) for bucket in buckets]
+        reports = [await _prune(bucket, header, keep, keep_by_schedule, has_failed=False) for bucket in buckets]
         reports.append({"warning": self._server.shipper.job_warning})
-        return {**result, **_merged(reports)}
+        return {**result, **_merge_reports(reports)}
 
     async def _keep_by_schedule(self) -> dict[str, int]:
         """Return the `keep` of each backup schedule, paused or not, by its name."""
@@ -146,7 +146,7 @@ def _keep_argument(payload: bytes) -> int:
         return _KEEP_ALL  # an edit has made the arguments invalid, so the schedule's earlier backups all stay
 
 
-def _merged(reports: list[dict[str, str]]) -> dict[str, str]:
+def _merge_reports(reports: list[dict[str, str]]) -> dict[str, str]:
     """Join the distinct texts of each field."""
     merged = {}
     for field in ("deleted", "warning"):
@@ -162,16 +162,21 @@ def _move(source: Path, target: Path) -> None:
 
 
 async def _prune(
-    bucket: Bucket, newest: Header, keep: int, schedules: dict[str, int], *, has_failed: bool
+    bucket: Bucket, newest: Header, keep: int, keep_by_schedule: dict[str, int], *, has_failed: bool
 ) -> dict[str, str]:
-    """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
+    """Delete old backups, and return the texts "deleted" and "warning" for the job's result, where they apply.
+
+    A failure to delete is only a warning, since retrying the job would add yet another backup.
+
+    has_failed: whether the newest backup could not be copied to --backup-url.
+    """
     if keep == _KEEP_ALL:
         return {}
 
     report: dict[str, str] = {}
     deleted: list[str] = []
     prune = partial(
-        prune_files, bucket, newest, keep, has_failed=has_failed, on_delete=deleted.append, schedules=schedules
+        prune_files, bucket, newest, keep, has_failed=has_failed, on_delete=deleted.append, schedules=keep_by_schedule
     )
     try:
         await in_daemon_thread(prune)

@@ -125,10 +125,10 @@ def _fill_in_task(task: Task) -> None:
     if task.payload:
         plain_fields += 1
     if len(task.ListFields()) > plain_fields:
-        _check_options(task)
+        _sanitize_options(task)
 
 
-def _check_options(task: Task) -> None:
+def _sanitize_options(task: Task) -> None:
     check_id(task.then)
     # Only the cluster sets these fields.
     task.ClearField("order")
@@ -255,10 +255,10 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
         fill_in(request.tasks)
     _check_txn(max_ops, request)
     if request.HasField("checkpoint"):
-        _check_append(request)
+        _sanitize_checkpoint(request)
 
 
-def _check_append(request: TaskCompleteRequest) -> None:
+def _sanitize_checkpoint(request: TaskCompleteRequest) -> None:
     """Validate a checkpoint, which appends an entry to the journal of a workflow run, or drops entries."""
     checkpoint = request.checkpoint
     entry = request.checkpoint.entry

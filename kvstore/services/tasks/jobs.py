@@ -39,7 +39,6 @@ POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # how long a member without a job stays registered as a worker
 TTL_SECONDS: Final = 10
 YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail leaves the job to the others
-_NO_LEASE: Final = 0  # this member is not registered as a worker, or takes no more jobs
 
 
 @final
@@ -49,15 +48,16 @@ class MemberJobs:
         self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}"]
         if server.config.backup_dir:
             self._queues.append(BACKUP_QUEUE)
-        self._lease = _NO_LEASE
-        self._has_failed = False  # whether this member's last backup job has failed
+        self._worker_id = 0  # the id of the lease with which this member has last registered as a worker
+        self._takes_jobs = False
+        self._last_backup_failed = False
         self._assigned: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         server.tasks.on_events.append(self._on_events)
 
     def _on_events(self, events: TaskEvents) -> None:
-        if self._lease != _NO_LEASE:
+        if self._takes_jobs:
             for delivery in events.assigned:
-                if delivery.holder == self._lease:
+                if delivery.holder == self._worker_id:
                     self._assigned.put_nowait(delivery)
 
     async def run(self) -> None:
@@ -77,7 +77,7 @@ class MemberJobs:
     def _backup_may_fail(self) -> bool:
         if BACKUP_QUEUE not in self._queues:
             return False
-        return self._has_failed or bool(self._server.shipper.folder_problem)
+        return self._last_backup_failed or bool(self._server.shipper.folder_problem)
 
     def _queues_with_jobs(self) -> list[str]:
         """Return those of this member's queues in which a job is waiting."""
@@ -95,7 +95,9 @@ class MemberJobs:
 
     async def _work(self, queues: list[str]) -> None:
         """Register as a worker, and run jobs until none has come for IDLE_SECONDS. Raises KvError."""
-        lease = self._lease = secrets.randbits(62) + 1
+        lease = secrets.randbits(62) + 1
+        self._worker_id = lease
+        self._takes_jobs = True
         self._assigned = asyncio.Queue()
         # From LEVEL_DELIVERY on, a worker's lease is granted even if the store is full.
         request_id = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
@@ -106,30 +108,32 @@ class MemberJobs:
         try:
             await self._propose_command(work=pb.TaskWorkRequest(worker=lease, queues=queues, capacity=1))
             with suppress(TimeoutError):
-                while self._lease != _NO_LEASE and not renewing.done():
+                while self._takes_jobs and not renewing.done():
                     async with asyncio.timeout(IDLE_SECONDS):
                         delivery = await self._assigned.get()
                     await self._run_job(delivery)
         finally:
-            self._lease = _NO_LEASE
+            self._takes_jobs = False
             renewing.cancel()
         await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
 
     async def _keep(self, lease: int) -> None:
         """Renew the lease until it has expired or was revoked."""
         loop = asyncio.get_running_loop()
-        ttl = TTL_SECONDS
-        while ttl:
+        while True:
             await asyncio.sleep(TTL_SECONDS / 3)
             answer: asyncio.Future[list[int] | KvError] = loop.create_future()
             self._server.leases.keep_alive([lease], Answer(answer))
-            renewed = await answer
-            # After an error, try again. A TTL of 0 means that the lease is gone.
-            ttl = TTL_SECONDS if isinstance(renewed, KvError) else renewed[0]
+            ttls = await answer
+            if isinstance(ttls, KvError):
+                continue
+            if ttls[0] == 0:  # the lease is gone
+                return
 
     async def _run_job(self, delivery: pb.Delivery) -> None:
         """Run a job, and report its result or its error."""
-        task = read_task(TaskRows(self._server.store), delivery.item)
+        task_id = delivery.item
+        task = read_task(TaskRows(self._server.store), task_id)
         log.info("running a built-in job", task=task.id, job=task.name)
         attempt: dict[str, Any] = {"id": task.id, "token": delivery.number}
         functions: dict[str, Callable[..., Awaitable[Any]]] = {
@@ -153,13 +157,13 @@ class MemberJobs:
             text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
             if is_backup:  # take no more, so that the retry goes to another member
-                await self._propose_command(work=pb.TaskWorkRequest(worker=self._lease, capacity=0))
-                self._has_failed = True
-                self._lease = _NO_LEASE
+                await self._propose_command(work=pb.TaskWorkRequest(worker=self._worker_id, capacity=0))
+                self._last_backup_failed = True
+                self._takes_jobs = False
             await self._propose_command(fail=pb.TaskFailRequest(**attempt, error=text))
         else:
             if is_backup:
-                self._has_failed = False
+                self._last_backup_failed = False
             raw = json.dumps({"member": self._server.config.name, **result}).encode()
             await self._propose_command(complete=pb.TaskCompleteRequest(**attempt, result=raw))
 

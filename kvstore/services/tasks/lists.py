@@ -1,16 +1,22 @@
 """The lists of tasks and of their names. What the caller may not see is left out.
 
-A list is either newest first, or in id order. Newest first uses the index of tasks (search.py), in which a task's
-*position* is its inverted submission time followed by its id. Times in the index are log times, which are ahead of the
-times in a request by `offset` nanoseconds.
+A list has one of two orders:
+
+    newest first   Reads the index of tasks (search.py), which is sorted by *position*: a task's inverted submission
+                   time, followed by its id. Only this order supports the filters by name, parent, time and text.
+    by id          Reads the tasks themselves, which are stored by id. To avoid reading all of them, it first narrows
+                   the request to `_Candidates`.
+
+If a task's id is already taken in another queue, the task is stored under a *qualified* id: "order-1" then becomes
+"kvstore/id/QUEUE_HASH/order-1". The prefix "order-" must find both.
 """
 
 import asyncio
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
@@ -45,7 +51,7 @@ from kvstore.state.tasks.timer_rows import MILLISECOND
 
 LISTED_DEFAULT: Final = 100  # tasks per response if the request has no limit
 LISTED_MAX: Final = 1000  # maximum number of tasks or names per response
-PAGE_TASKS: Final = 100  # tasks that are read in one step
+BATCH_TASKS: Final = 100  # tasks that are read in one step
 LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
 LOOKED_BYTES_MAX: Final = 64 << 20
 SORTED_MAX: Final = 5000  # in id order, up to this many tasks of a queue or a user are read from the index and sorted
@@ -53,10 +59,19 @@ TEXT_LENGTH_MAX: Final = 1000  # characters of the text to search for
 POLL_SECONDS: Final = 0.25
 INDEX_POLLS: Final = 4  # how often a request checks whether indexing has finished, which is quick in a small store
 
-# The cursor of a list with the newest first is a position: its time in hex, a slash and the task's id.
+# The cursor of a list with the newest first is a position: its time in hex, a slash and the task's id,
+# as in 66f0a1b2c3d4e5f6/order-1.
 _CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
 
-Pages = Callable[[str, int], list[TaskStatus]]  # given an id and a count, returns the next tasks in id order
+
+class _Candidates(NamedTuple):
+    """The tasks that a list by id has to examine: those with one of the ids, and those with one of the id prefixes."""
+
+    ids: Sequence[str] = ()  # sorted
+    prefixes: Sequence[str] = ()  # sorted
+
+
+_ALL_TASKS: Final = _Candidates(prefixes=[""])
 
 
 @final
@@ -108,56 +123,56 @@ class Lists:
 
     # -- newest first --------------------------------------------------------------------------------
 
-    async def _readable_queues(self, who: Identity) -> Callable[[str], bool]:
-        """Return a test for the queues that the user may see. Raises KvError if the index cannot be used."""
+    async def _wait_for_index(self, who: Identity) -> Callable[[str], bool]:
+        """Wait briefly until the index is built, and return a test for the queues that the user may see."""
         auth = self._store.auth
         check(auth.refuse_stale(who))
         if self._store.feature_level < schema.LEVEL_TASK_INDEX:
             remedy = "once all members are upgraded, run `kvctl feature-level --raise`"
-            raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
+            raise _no_index_error(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
         for _ in range(INDEX_POLLS):
             if has_index(self._server.tasks.ledger.totals, self._store.feature_level):
                 return cache(lambda queue: refuse_queue(auth, who, queue) is None)
             await asyncio.sleep(POLL_SECONDS)
-        raise _no_index("the cluster is still indexing the tasks from before its upgrade")
+        raise _no_index_error("the cluster is still indexing the tasks from before its upgrade")
 
     async def _newest_first(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
-        may_read = await self._readable_queues(who)
-        offset = read_offset(self._store)
-        low, high = _bounds(request, offset)
-        parent = None
+        may_read = await self._wait_for_index(who)
+        clock_correction = read_offset(self._store)  # the index's times are this far ahead of those that clients see
+        low, high = _position_range(request, clock_correction)
+        parent_run = None
         if request.parent:
             request.parent = id_to_read(self._store, who, request.parent)
-            parent = read_head(TaskRows(self._store), request.parent)
+            parent_run = read_head(TaskRows(self._store), request.parent)
 
         response = TaskListResponse(is_newest_first=True)
         page = _Page(_limit(request))
         examined = 0
         examined_bytes = 0
-        async with search(self._server, request.queue, request.state) as indexed:
-            async for position in indexed.newest_first(_selection(request), low, high, may_read):
+        async with search(self._server, request.queue, request.state) as task_index:
+            async for position in task_index.newest_first(_index_selection(request), low, high, may_read):
                 has_examined_enough = examined >= LOOKED_MAX or examined_bytes >= LOOKED_BYTES_MAX
                 if page.is_full or has_examined_enough or call.cancelled:
                     response.more = True
                     break
                 # The status is newer than the index. The task may have changed its state, or have been deleted.
-                status = read_status(self._store, id_at(position), offset)
+                status = read_status(self._store, id_at(position), clock_correction)
                 if status is None or not self._may_see(who, status):
                     continue
 
                 task = status.task
                 response.after = f"{position[: index.TIME.size].hex()}/{task.id}"
-                continued = b""
+                restart_payload = b""
                 if request.text and task.is_workflow:
-                    continued = read_continued_payload(TaskRows(self._store), task.id)
+                    restart_payload = read_continued_payload(TaskRows(self._store), task.id)
                 examined += 1
-                examined_bytes += status.ByteSize() + len(continued)
+                examined_bytes += status.ByteSize() + len(restart_payload)
 
-                if parent is not None and task.parent.serial != parent.serial:
+                if parent_run is not None and task.parent.serial != parent_run.serial:
                     continue  # the task is a child of an earlier run with the same id
-                if _has_prefix(task.id, request.prefix) and _matches(request, status, continued):
+                if _has_prefix(task.id, request.prefix) and _matches(request, status, restart_payload):
                     if request.text:
-                        status.is_partial_match = not contains(task, continued, request.text, whole=True)
+                        status.is_partial_match = not contains(task, restart_payload, request.text, whole=True)
                     page.add(status)
         response.tasks.extend(page.tasks)
         return response
@@ -168,10 +183,10 @@ class Lists:
         auth = self._store.auth
         budget = self._store.budget()
         names = set[str]()
-        may_read = await self._readable_queues(self._server.auth.identify(call))
-        async with search(self._server) as indexed:
+        may_read = await self._wait_for_index(self._server.auth.identify(call))
+        async with search(self._server) as task_index:
             for state in (DONE + index.PRUNABLE, DONE, FAILED):
-                for _, queue, position in indexed.stored_series(index.state_rows(state) + index.BY_NAME):
+                for _, queue, position in task_index.stored_series(index.state_rows(state) + index.BY_NAME):
                     rows = TaskRows(self._store)
                     id_ = id_at(position)
                     is_listed = may_read(queue) and not is_subscription(queue)
@@ -185,15 +200,6 @@ class Lists:
 
     # -- in id order ---------------------------------------------------------------------------------
 
-    async def _pages(self, request: TaskListRequest, who: Identity) -> Pages:
-        """Return the cheapest way to read all tasks that the request may ask for."""
-        ids: list[str] = []
-        if request.prefix:
-            prefixes = await self._stored_prefixes(request)
-        else:
-            ids, prefixes = await self._candidates(request, who)
-        return partial(self._read_candidates, request, ids, prefixes)
-
     async def _stored_prefixes(self, request: TaskListRequest) -> list[str]:
         """Return the request's prefix and its qualified forms, in order."""
         if request.queue:
@@ -203,48 +209,52 @@ class Lists:
         budget = self._store.budget()
         for qualifier in qualifiers(self._store):
             prefix = qualifier + request.prefix
-            if list_tasks(self._store, "", 1, prefix, request.state):
+            is_in_use = bool(list_tasks(self._store, "", 1, prefix, request.state))
+            if is_in_use:
                 prefixes.append(prefix)
             await budget.pause_if_spent()
         return sorted(prefixes)
 
-    async def _candidates(self, request: TaskListRequest, who: Identity) -> tuple[list[str], list[str]]:
-        """Return ids and id prefixes that together cover the request's tasks. The empty prefix covers all tasks."""
+    async def _find_candidates(self, request: TaskListRequest, who: Identity) -> _Candidates:
+        """Narrow down the tasks that can match the request, as far as that is cheap."""
+        if request.prefix:
+            return _Candidates(prefixes=await self._stored_prefixes(request))
         if is_subscription(request.queue):
-            return [], _message_prefixes([request.queue])
+            return _Candidates(prefixes=_message_prefixes([request.queue]))
 
         auth = self._store.auth
         ledger = self._server.tasks.ledger
         sees_all = not request.queue and auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)) is None
         if sees_all or not has_index(ledger.totals, self._store.feature_level):
-            return [], [""]
+            return _ALL_TASKS
 
         may_read = cache(lambda queue: refuse_queue(auth, who, queue) is None)
-        async with search(self._server, request.queue, request.state) as indexed:
-            ids = await indexed.ids(SORTED_MAX, lambda queue: may_read(queue) and not is_subscription(queue))
+        async with search(self._server, request.queue, request.state) as task_index:
+            ids = await task_index.ids(SORTED_MAX, lambda queue: may_read(queue) and not is_subscription(queue))
         if ids is None:  # there are too many to sort
-            return [], [""]
+            return _ALL_TASKS
         if request.queue:
-            return ids, []
+            return _Candidates(ids)
         # The index lacks the messages of subscriptions, but their ids have known prefixes.
-        return ids, _message_prefixes(filter(may_read, ledger.queues))
+        return _Candidates(ids, _message_prefixes(filter(may_read, ledger.queues)))
 
     def _read_candidates(
-        self, request: TaskListRequest, ids: list[str], prefixes: list[str], after: str, count: int
+        self, request: TaskListRequest, candidates: _Candidates, after: str, count: int
     ) -> list[TaskStatus]:
+        """Return the next batch of candidates after the id `after`. An empty batch means that there are no more."""
         by_prefix: list[TaskStatus] = []
-        for prefix in prefixes:
+        for prefix in candidates.prefixes:
             if prefix < after[: len(prefix)]:  # the list is past all ids with this prefix
                 continue
             by_prefix = list_tasks(self._store, after, count, prefix, request.state)
             if by_prefix:
                 break
-        return _merged(by_prefix, self._read_ids(ids, after, count))
+        return _merge_by_id(by_prefix, self._read_ids(candidates.ids, after, count))
 
-    def _read_ids(self, ids: list[str], after: str, count: int) -> list[TaskStatus]:
+    def _read_ids(self, ids: Sequence[str], after: str, count: int) -> list[TaskStatus]:
         page = _Page(count)
-        for position in range(bisect_right(ids, after), len(ids)):
-            status = read_status(self._store, ids[position])
+        for id_index in range(bisect_right(ids, after), len(ids)):
+            status = read_status(self._store, ids[id_index])
             if status is not None:
                 page.add(status)
             if page.is_full:
@@ -252,44 +262,49 @@ class Lists:
         return page.tasks
 
     async def _by_id(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
+        """Return a page of tasks in id order.
+
+        A page also ends once it has examined LOOKED_MAX tasks, and so may end at a task that the caller may not see.
+        The cursor must not reveal that task's id, so only this member remembers it. Another member has to start again
+        at the last visible id. If that member also stopped among the hidden tasks, a client that alternates between
+        members would never get past them. So after a cursor that it does not know, a member reads on to a visible task.
+        """
         auth = self._store.auth
-        last_visible, after = self._cursors.read(request.after)
-        # A hidden position is known only to the member that made the cursor. If that was another member (`after` is
-        # None), end the page at a visible task. Otherwise, a client that switches members could get stuck at hidden
-        # tasks.
-        may_end_hidden = after is not None
-        after = after or last_visible
+        last_visible_id, remembered_id = self._cursors.read(request.after)
+        knows_cursor = remembered_id is not None
+        last_examined_id = remembered_id or last_visible_id
 
         page = _Page(_limit(request))
         examined = 0
-        is_complete = False
+        has_page_ended = False
         budget = self._store.budget()
-        read_batch = await self._pages(request, who)
-        batch = read_batch(after, PAGE_TASKS)
-        while batch and not is_complete and not call.cancelled:
+        candidates = await self._find_candidates(request, who)
+        read_batch = partial(self._read_candidates, request, candidates)
+        batch = read_batch(last_examined_id, BATCH_TASKS)
+        while batch and not has_page_ended and not call.cancelled:
             for status in batch:
-                after = status.task.id
+                last_examined_id = status.task.id
                 examined += 1
                 if self._may_see(who, status):
-                    last_visible = after
+                    last_visible_id = last_examined_id
                     # Clients that predate pruning would take the missing result for an empty one.
                     if _matches(request, status) and not status.is_pruned:
                         page.add(status)
 
-                may_end_here = may_end_hidden or last_visible == after
+                may_end_here = knows_cursor or last_visible_id == last_examined_id
                 has_examined_enough = examined >= LOOKED_MAX and may_end_here
                 if page.is_full or has_examined_enough:
-                    is_complete = True
+                    has_page_ended = True
                     break
 
             # The next batch is read before yielding to the event loop, so that a short list shows one consistent state.
             # Once the page is complete, one task is enough to tell whether there are more.
-            batch = read_batch(after, 1 if is_complete else PAGE_TASKS)
-            if batch and not is_complete:
+            batch = read_batch(last_examined_id, 1 if has_page_ended else BATCH_TASKS)
+            if batch and not has_page_ended:
                 await budget.pause_if_spent()
             check_unchanged(self._server, auth)
 
-        cursor = self._cursors.make(last_visible, after) if batch else last_visible
+        cursor = self._cursors.make(last_visible_id, last_examined_id) if batch else last_visible_id
         return TaskListResponse(tasks=page.tasks, more=bool(batch), after=cursor)
 
 
@@ -308,8 +323,11 @@ def _needs_index(request: TaskListRequest) -> bool:
     return request.newest_first or any(filters)
 
 
-def _merged(first: list[TaskStatus], second: list[TaskStatus]) -> list[TaskStatus]:
-    """Merge batches from two sources in id order. Either source may have more, so stop at the lower last id."""
+def _merge_by_id(first: list[TaskStatus], second: list[TaskStatus]) -> list[TaskStatus]:
+    """Merge batches from two sources in id order, up to the lower of their last ids.
+
+    For example, [a, c] and [b, e] give [a, b, c]. The task e has to wait, since the first source may continue with d.
+    """
     last_ids = [batch[-1].task.id for batch in (first, second) if batch]
     end = min(last_ids, default="")
     by_id = {status.task.id: status for status in first + second}
@@ -321,11 +339,11 @@ def _message_prefixes(queues: Iterable[str]) -> list[str]:
     return sorted([prefix for name in names for prefix in message_prefixes(name)])
 
 
-def _no_index(reason: str) -> KvError:
+def _no_index_error(reason: str) -> KvError:
     return KvError(Code.FAILED_PRECONDITION, f"{CANNOT_USE}lists of the newest tasks yet: {reason}")
 
 
-def _selection(request: TaskListRequest) -> bytes:
+def _index_selection(request: TaskListRequest) -> bytes:
     if request.parent:
         return index.selection(index.BY_PARENT, request.parent)
     if request.name:
@@ -333,15 +351,16 @@ def _selection(request: TaskListRequest) -> bytes:
     return index.WORKFLOWS if request.only_workflows else index.ALL
 
 
-def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
+def _position_range(request: TaskListRequest, clock_correction: int) -> tuple[bytes, bytes]:
     """Return the interval [low, high) of the positions that the request asks for. Raises KvError."""
     low = b""
     high = END
-    # Later times sort first, so `until_ms` gives the lower bound, and `since_ms` the upper one.
+    # Later times sort first, so `until_ms` gives the lower bound, and `since_ms` the upper one. Subtracting
+    # one nanosecond excludes the time `until_ms` itself, and includes `since_ms`.
     if request.until_ms:
-        low = index.inverted(request.until_ms * MILLISECOND + offset - 1)
+        low = index.inverted(request.until_ms * MILLISECOND + clock_correction - 1)
     if request.since_ms:
-        high = index.inverted(request.since_ms * MILLISECOND + offset - 1)
+        high = index.inverted(request.since_ms * MILLISECOND + clock_correction - 1)
 
     if request.after:
         cursor = _CURSOR.fullmatch(request.after)
@@ -352,8 +371,11 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
     return low, high
 
 
-def _matches(request: TaskListRequest, status: TaskStatus, continued: bytes = b"") -> bool:
-    """Whether a task passes the request's filters. `continued` has the arguments with which a run has continued."""
+def _matches(request: TaskListRequest, status: TaskStatus, restart_payload: bytes = b"") -> bool:
+    """Whether a task passes the request's filters.
+
+    restart_payload: the arguments with which a workflow run has restarted itself, if any. They are searched too.
+    """
     task = status.task
     # A filter that is empty or 0 matches every task.
     if request.queue not in ("", task.queue) or request.state not in (0, status.state):
@@ -362,4 +384,4 @@ def _matches(request: TaskListRequest, status: TaskStatus, continued: bytes = b"
         return False
     if request.only_workflows and not task.is_workflow:
         return False
-    return not request.text or contains(task, continued, request.text)
+    return not request.text or contains(task, restart_payload, request.text)

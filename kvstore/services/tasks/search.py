@@ -5,16 +5,19 @@ A row of the index has only a key:
     STATE SELECTION QUEUE 0x00   INVERTED_TIME ID
     '------ the series ------'   '-- position --'
 
-A *selection* is a filter, such as all tasks or those with one name. Within a series, the newest task comes first, so a
-list is a merge of several series by position. Tasks that may be pruned are stored under their state plus PRUNABLE.
-Running tasks have no rows, and are taken from the ledger in memory.
+A *selection* is a filter, such as all tasks or those with one name. So one series has, for example, the failed tasks
+with the name "send" in the queue "mail". Within a series, the newest task comes first. To list all tasks with that
+name, the series of each state and each queue are merged by position.
+
+Finished tasks that may be pruned are stored under the number of their state plus PRUNABLE. Running tasks have no rows,
+and are taken from the ledger in memory.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
 from heapq import heapify, heappop, heapreplace
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, DONE, FAILED, RUNNING, WAITING
@@ -32,13 +35,20 @@ _STORED_STATES: Final = (
     DONE + index.PRUNABLE,
     CANCELLED + index.PRUNABLE,
 )
-_QUEUE_AT: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - 1  # where a row's queue begins
+# The fields before the queue have a fixed size, so any series with an empty queue name shows where the queue begins.
+_QUEUE_START: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - len(b"\0")
 _ANY_STATE: Final = 0
 _ANY_QUEUE: Final = ""
 _UNKNOWN_COUNT: Final = NEVER  # more rows than any series has
 _NO_SERIES: Final = b""  # in place of the series of a running task
 _READ_AHEAD: Final = 32  # rows of a series that are read with one seek
 END: Final = b"\xff"  # sorts after every position
+
+
+class _Series(NamedTuple):
+    prefix: bytes  # of its rows
+    queue: str
+    rows_max: int  # an upper bound on the number of its rows
 
 
 @final
@@ -51,17 +61,18 @@ class Search:
         self._queue = queue
         self._budget = self._view.budget()
         self._states = [stored for stored in _STORED_STATES if state in (_ANY_STATE, stored % index.PRUNABLE)]
-        self._running = list(ledger.running.values()) if state in (_ANY_STATE, RUNNING) else []
+        self._running_attempts = list(ledger.running.values()) if state in (_ANY_STATE, RUNNING) else []
 
-        # A queue that has drained leaves many deleted rows behind. Its counts tell when to stop looking for rows.
-        self._counts: dict[int, dict[str, int]] = {WAITING: {}, DELAYED: {}}
-        names = ledger.queues.keys() & {queue} if queue else ledger.queues.keys()
-        for name in names:
-            row = ledger.queues[name].row
-            if row.waiting:
-                self._counts[WAITING][name] = row.waiting
-            if row.delayed:
-                self._counts[DELAYED][name] = row.delayed
+        # A queue that has drained leaves many deleted rows behind, and looking for a row among them is slow. The ledger
+        # counts the waiting and the delayed tasks of each queue, so a read can stop when it has found that many.
+        self._counts_by_state: dict[int, dict[str, int]] = {WAITING: {}, DELAYED: {}}
+        queue_names = ledger.queues.keys() if queue == _ANY_QUEUE else ledger.queues.keys() & {queue}
+        for name in queue_names:
+            counts = ledger.queues[name].row
+            if counts.waiting:
+                self._counts_by_state[WAITING][name] = counts.waiting
+            if counts.delayed:
+                self._counts_by_state[DELAYED][name] = counts.delayed
 
     def close(self) -> None:
         self._view.close()
@@ -69,83 +80,87 @@ class Search:
     def _first_row(self, low: bytes, high: bytes) -> bytes | None:
         return self._view.scan(low, high).first()
 
-    def _next_rows(self, low: bytes, high: bytes, rows_left: int) -> list[bytes]:
+    def _read_ahead(self, low: bytes, high: bytes, rows_left: int) -> list[bytes]:
         """Read ahead in a series that has at most `rows_left` more rows. They are returned in reverse, for `pop`."""
         if not rows_left:
             return []
-        if rows_left > 1:
+        if rows_left > 1:  # the last row is read separately, and only when it is needed
             rows = self._view.scan(low, high).keys(min(rows_left - 1, _READ_AHEAD))
             return rows[::-1]
         row = self._first_row(low, high)
         return [] if row is None else [row]
 
-    def stored_series(self, head: bytes) -> Iterator[tuple[bytes, str, bytes]]:
-        """Yield each series whose rows begin with `head`: its prefix, its queue, and its newest position."""
-        low = schema.TASK + head
-        high = schema.after(schema.TASK + head)
+    def stored_series(self, common_prefix: bytes) -> Iterator[tuple[bytes, str, bytes]]:
+        """Yield each series whose rows begin with `common_prefix`: its prefix, its queue, and its newest position."""
+        low = schema.TASK + common_prefix
+        high = schema.after(schema.TASK + common_prefix)
         while (row := self._first_row(low, high)) is not None:
-            separator = row.index(b"\0", _QUEUE_AT)
-            queue = row[_QUEUE_AT:separator].decode()
+            separator = row.index(b"\0", _QUEUE_START)
+            queue = row[_QUEUE_START:separator].decode()
             yield row[: separator + 1], queue, row[separator + 1 :]
             low = row[:separator] + b"\x01"  # skips the rest of the series
 
-    def _series(self, selected: bytes) -> Iterator[tuple[bytes, str, int]]:
-        """Yield the series to read: its prefix, its queue, and the greatest number of rows that it can have."""
+    def _series_to_read(self, selection: bytes) -> Iterator[_Series]:
         for state in self._states:
-            if state in self._counts:
-                for queue, count in self._counts[state].items():
-                    yield schema.TASK + index.series(state, selected, queue), queue, count
+            if state in self._counts_by_state:
+                for queue, count in self._counts_by_state[state].items():
+                    yield _Series(schema.TASK + index.series(state, selection, queue), queue, count)
             elif self._queue != _ANY_QUEUE:
-                yield schema.TASK + index.series(state, selected, self._queue), self._queue, _UNKNOWN_COUNT
+                yield _Series(schema.TASK + index.series(state, selection, self._queue), self._queue, _UNKNOWN_COUNT)
             else:
-                for series, queue, _ in self.stored_series(index.state_rows(state) + selected):
-                    yield series, queue, _UNKNOWN_COUNT
+                for prefix, queue, _ in self.stored_series(index.state_rows(state) + selection):
+                    yield _Series(prefix, queue, _UNKNOWN_COUNT)
 
-    async def _running_positions(self, selected: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
+    async def _running_positions(self, selection: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
         positions = []
-        for delivery in self._running:
-            is_selected = self._queue in (_ANY_QUEUE, delivery.queue) and selected in index.selections(delivery.listing)
-            if is_selected and may_read(delivery.queue):
-                positions.append(index.position(delivery.listing, delivery.item))
+        for attempt in self._running_attempts:
+            if self._queue in (_ANY_QUEUE, attempt.queue):
+                task_id = attempt.item
+                index_fields = attempt.listing  # encodes the task's submission time and its selections
+                if selection in index.selections(index_fields) and may_read(attempt.queue):
+                    positions.append(index.position(index_fields, task_id))
             await self._budget.pause_if_spent()
         return positions
 
     async def newest_first(
-        self, selected: bytes, low: bytes, high: bytes, may_read: Callable[[str], bool]
+        self, selection: bytes, low: bytes, high: bytes, may_read: Callable[[str], bool]
     ) -> AsyncIterator[bytes]:
         """Yield the positions in [low, high) of a selection's tasks. It costs at least a seek for each series."""
-        # The heap has (next position, prefix, most rows left) for each series. A running task is a series of one.
-        running = await self._running_positions(selected, may_read)
-        heap = [(position, _NO_SERIES, 1) for position in running if low <= position < high]
-        for series, queue, count in self._series(selected):
-            if may_read(queue):
-                row = self._first_row(series + low, series + high)
+        # The heap has an entry for each series: its next position, its prefix, and how many rows can follow that one.
+        running = await self._running_positions(selection, may_read)
+        heap = [(position, _NO_SERIES, 0) for position in running if low <= position < high]
+        for series in self._series_to_read(selection):
+            if may_read(series.queue):
+                row = self._first_row(series.prefix + low, series.prefix + high)
                 if row is not None:
-                    heap.append((row.removeprefix(series), series, count))
+                    heap.append((row.removeprefix(series.prefix), series.prefix, series.rows_max - 1))
             await self._budget.pause_if_spent()
         heapify(heap)
 
-        ahead: dict[bytes, list[bytes]] = {}  # by series: the rows that have been read ahead
+        buffers: dict[bytes, list[bytes]] = {}  # by the prefix of a series: the rows that have been read ahead
         while heap:
-            position, series, count = heap[0]
+            position, prefix, rows_left = heap[0]
             yield position
-            if not ahead.get(series):
-                ahead[series] = self._next_rows(series + position + b"\0", series + high, count - 1)
-            if ahead[series]:
-                next_position = ahead[series].pop().removeprefix(series)
-                heapreplace(heap, (next_position, series, count - 1))
+
+            if not buffers.get(prefix):
+                after_position = prefix + position + b"\0"
+                buffers[prefix] = self._read_ahead(after_position, prefix + high, rows_left)
+            if buffers[prefix]:
+                next_position = buffers[prefix].pop().removeprefix(prefix)
+                heapreplace(heap, (next_position, prefix, rows_left - 1))
             else:
-                heappop(heap)
+                heappop(heap)  # this series is exhausted
             await self._budget.pause_if_spent()
 
     async def ids(self, count_max: int, may_read: Callable[[str], bool]) -> list[str] | None:
         """Return the ids of all tasks in id order, or None if there are more than `count_max`."""
         positions = await self._running_positions(index.ALL, may_read)
-        for series, queue, count in self._series(index.ALL):
-            if may_read(queue) and len(positions) <= count_max:
-                limit = min(count, count_max + 1 - len(positions))
-                rows = self._view.scan(series, series + END).keys(limit)
-                positions += [row.removeprefix(series) for row in rows]
+        for series in self._series_to_read(index.ALL):
+            if may_read(series.queue) and len(positions) <= count_max:
+                enough_to_exceed = count_max + 1 - len(positions)
+                scan = self._view.scan(series.prefix, series.prefix + END)
+                rows = scan.keys(min(series.rows_max, enough_to_exceed))
+                positions += [row.removeprefix(series.prefix) for row in rows]
             await self._budget.pause_if_spent()
         if len(positions) > count_max:
             return None
@@ -158,7 +173,7 @@ def id_at(position: bytes) -> str:
 
 @asynccontextmanager
 async def search(replica: Replica, queue: str = _ANY_QUEUE, state: int = _ANY_STATE) -> AsyncIterator[Search]:
-    """Begin a search between two write groups, when the ledger in memory agrees with the store."""
+    """Begin a search between two commits of the store, when the ledger in memory agrees with the store."""
     begun: asyncio.Future[Search] = asyncio.get_running_loop().create_future()
 
     def begin() -> None:

@@ -43,7 +43,7 @@ from kvstore.services.tasks.completions import Completions
 from kvstore.services.tasks.lists import Lists
 from kvstore.services.tasks.old_levels import check_early
 from kvstore.services.tasks.schedule_list import visible_schedules
-from kvstore.services.tasks.space import admit
+from kvstore.services.tasks.space import admit_to_quota
 from kvstore.services.tasks.workers import Workers
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
@@ -87,7 +87,7 @@ class TaskService:
 
     def register(self, rpc: RpcServer) -> None:
         max_ops = self._server.config.max_txn_ops
-        for name, message, validate in (
+        for operation, message, validate in (
             ("submit", pb.TaskSubmitRequest, partial(check_submit, max_ops)),
             ("complete", pb.TaskCompleteRequest, partial(check_complete, max_ops)),
             ("complete_many", pb.TaskCompleteManyRequest, partial(check_complete_many, max_ops)),
@@ -95,11 +95,11 @@ class TaskService:
             ("cancel", pb.TaskCancelRequest, check_task_reference),
             ("retry", pb.TaskRetryRequest, check_task_reference),
             ("set_queue", pb.TaskSetQueueRequest, lambda request: check_set_queue(self._server.tasks.ledger, request)),
-            ("set_schedule", pb.TaskSetScheduleRequest, self._check_schedule),
+            ("set_schedule", pb.TaskSetScheduleRequest, self._prepare_schedule),
             ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
         ):
-            method = "".join([part.title() for part in name.split("_")])  # "set_queue" becomes "SetQueue"
-            handler = partial(self._handle_changes, name, message.FromString, validate)
+            method = "".join([part.title() for part in operation.split("_")])  # "set_queue" becomes "SetQueue"
+            handler = partial(self._handle_changes, operation, message.FromString, validate)
             rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
 
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
@@ -112,7 +112,7 @@ class TaskService:
 
     # -- changes -------------------------------------------------------------------------------------
 
-    def _check_schedule(self, request: pb.TaskSetScheduleRequest) -> None:
+    def _prepare_schedule(self, request: pb.TaskSetScheduleRequest) -> None:
         """Validate the schedule and fill in the time of its next run. Raises KvError."""
         schedule = request.schedule
         fill_in_schedule(schedule)
@@ -133,70 +133,71 @@ class TaskService:
         schedule.next_ms = first_time(schedule, stored, now // MILLISECOND, offset // MILLISECOND)
 
     def _handle_changes(
-        self, name: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
+        self, operation: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
     ) -> None:
-        """Propose requests, once the cluster supports tasks. `name` is the type of request, such as "submit"."""
+        """Propose requests, once the cluster supports tasks. `operation` is their type, such as "submit"."""
         if self._server.features.has_level:
-            self._propose(name, parse, validate, calls)
+            self._admit_and_propose(operation, parse, validate, calls)
             return
-        propose = partial(self._propose, name, parse, validate, calls)
-        self._server.features.when_enabled(TASKS, propose, partial(_refuse, calls))
+        propose = partial(self._admit_and_propose, operation, parse, validate, calls)
+        self._server.features.when_enabled(TASKS, propose, partial(_fail_all, calls))
 
-    def _propose(
-        self, name: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
+    def _admit_and_propose(
+        self, operation: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
     ) -> None:
         """Validate the calls, check the storage quota and the cost of their txns, and propose those that pass."""
         valid = parsed(calls, parse, validate)
-        fitting = admit(self._server, valid, partial(_commands, name))
-        admitted = [(call, request) for call, request in fitting if self._admit(name, call, request)]
-        self._propose_admitted(name, admitted)
+        fitting = admit_to_quota(self._server, valid, partial(_commands_of, operation))
+        admitted = [(call, request) for call, request in fitting if self._admit_txns(operation, call, request)]
+        self._propose_admitted(operation, admitted)
 
-    def _admit(self, name: str, call: Call, request: Any) -> bool:
-        """Whether the request's txns may be proposed at once. If not, the call is refused or proposed later."""
+    def _admit_txns(self, operation: str, call: Call, request: Any) -> bool:
+        """Return True if the request can be proposed at once. Otherwise fail it, or measure and propose it later."""
         txns = txns_of(request)
         if not txns:
             return True
         is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
-        return self._writes.admit(call, txns, is_costly, partial(self._propose_admitted, name, [(call, request)]))
+        return self._writes.admit(call, txns, is_costly, partial(self._propose_admitted, operation, [(call, request)]))
 
-    def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
+    def _propose_admitted(self, operation: str, admitted: list[tuple[Call, Any]]) -> None:
         proposals: list[Proposal] = []
         for call, request in admitted:
             try:
-                proposals += self._proposals(name, call, request)
+                proposals += self._build_proposals(operation, call, request)
             except KvError as error:
                 call.fail(error)
         if proposals:
             self._server.propose(proposals)
 
-    def _proposals(self, name: str, call: Call, request: Any) -> list[Proposal]:
+    def _build_proposals(self, operation: str, call: Call, request: Any) -> list[Proposal]:
         """Return what a request puts into the log. Raises KvError."""
         server = self._server
         who = server.auth.identify(call) if server.store.auth.enabled else NOBODY
         request_id = request_id_of(call)
         done = partial(self._writes.respond, call)
-        is_ack = name == "complete_many" and request.is_ack
+        is_ack = operation == "complete_many" and request.is_ack
         if is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
-        if name == "retry":
+        if operation == "retry":
             check_redeliverable(server.store, who, request.id)
 
-        commands = _commands(name, request)
+        commands = _commands_of(operation, request)
         if server.store.feature_level < schema.LEVEL_TASK_INDEX:
             for command in commands:
                 check_early(server.store, server.tasks.ledger, command, who)
-        if name != "complete_many":
+        if operation != "complete_many":
             raw = commands[0].SerializeToString()
-            tag = idempotency_tag_of(call, name.encode(), call.request)
+            tag = idempotency_tag_of(call, operation.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
 
         # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
         # the attempts' fencing tokens already make retries safe.
         answer = Completions(len(commands), done).answer
-        return [
-            Proposal(Op.TASK, command.SerializeToString(), partial(answer, at), who.user, who.revision, request_id)
-            for at, command in enumerate(commands)
-        ]
+        proposals = []
+        for position, command in enumerate(commands):
+            raw = command.SerializeToString()
+            proposals.append(Proposal(Op.TASK, raw, partial(answer, position), who.user, who.revision, request_id))
+        return proposals
 
     # -- queries -------------------------------------------------------------------------------------
 
@@ -215,7 +216,7 @@ class TaskService:
 
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
-    def _check_get(self, who: Identity, status: pb.TaskStatus) -> None:
+    def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
         check(refuse_task(self._server.store.auth, who, status.task, self._server.store))
         if status.is_pruned:
             raise PRUNED.fresh()
@@ -233,7 +234,7 @@ class TaskService:
         status = read_status(self._server.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
-        self._check_get(login.identity(), status)
+        self._check_readable(login.identity(), status)
 
         if status.state in _FINISHED_STATES or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
@@ -249,22 +250,23 @@ class TaskService:
         store = self._server.store
         rows = TaskRows(store)
         request.id = id_to_read(store, self._server.auth.identify(call), request.id)
-        head = read_head(rows, request.id)
+        journal = read_head(rows, request.id)
         # The task is read only to tell a missing task from a missing journal, or to check permissions.
-        if head is None or store.auth.enabled:
+        if journal is None or store.auth.enabled:
             queue = queue_of(rows, request.id)
             if queue is None:
                 raise NO_TASK.fresh()
             check(refuse_queue(store.auth, self._server.auth.identify(call), queue))
-        if head is None:
+        if journal is None:
             raise no_journal(rows, request.id).fresh()
 
-        entries = read_entries(rows, head.serial, request.after, PAGE_BYTES) if request.after < head.last else []
+        has_newer_entries = request.after < journal.last
+        entries = read_entries(rows, journal.serial, request.after, PAGE_BYTES) if has_newer_entries else []
         response = pb.TaskJournalResponse(
             entries=entries,
-            more=bool(entries) and entries[-1].number < head.last,
-            serial=head.serial,
-            seen=head.seen,
+            more=bool(entries) and entries[-1].number < journal.last,
+            serial=journal.serial,
+            seen=journal.seen,
             now_ms=store.last_entry_time // MILLISECOND,
             offset_ms=read_offset(store) // MILLISECOND,
         )
@@ -329,13 +331,13 @@ class TaskService:
         Permissions are checked again, because they may have changed, or the id may belong to another task by now.
         """
         if status is None:
-            _refuse([waiter.call for waiter in waiters], NO_TASK)
+            _fail_all([waiter.call for waiter in waiters], NO_TASK)
             return
         header = self._server.header(self._server.store.current_revision)
         response = header + pb.TaskGetResponse(status=status).SerializeToString()
         for call, login, _ in waiters:
             try:
-                self._check_get(login.identity(), status)
+                self._check_readable(login.identity(), status)
             except KvError as error:
                 call.fail(error)
             else:
@@ -374,14 +376,14 @@ class TaskService:
         self._waiter_count = sum(map(len, self._waiting.values()))
 
 
-def _commands(name: str, request: Any) -> list[pb.TaskCommand]:
+def _commands_of(operation: str, request: Any) -> list[pb.TaskCommand]:
     """Return the commands that a request puts into the log."""
     if isinstance(request, pb.TaskCompleteManyRequest):
         return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
-    return [pb.TaskCommand(**{name: request})]
+    return [pb.TaskCommand(**{operation: request})]
 
 
-def _refuse(calls: list[Call], error: KvError) -> None:
+def _fail_all(calls: list[Call], error: KvError) -> None:
     for call in calls:
         call.fail(error)
 

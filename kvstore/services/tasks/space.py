@@ -1,12 +1,13 @@
-"""Admits task requests against the storage quota.
+"""Admits task requests against the storage quota. The rule depends on how full the store is.
 
-Only the keys that a request writes can raise the NOSPACE alarm. Tasks cannot, because server/space/reserve.py refuses
-them before the store is full.
+    far from the quota   All requests are admitted.
+    near the quota       A request is refused, and raises the NOSPACE alarm, if the keys that its txns write do not fit.
+                         Tasks are not counted here, because server/space/reserve.py refuses them before the store
+                         is full.
+    during the alarm     A request is refused if it adds anything: tasks, journal entries, keys or a larger schedule.
 
-
-During the alarm, everything that adds work is refused: new tasks, follow-up tasks, writes and larger schedules. A
-task's result is never refused, so that workers can empty the queues of a full cluster, but it counts towards the quota
-once it is stored. A repeated completion is not refused either, since it adds nothing.
+A task's result never counts as an addition, so that workers can empty the queues of a full cluster. During the alarm,
+a worker can therefore complete a task with a result, but not with a follow-up task.
 """
 
 from collections.abc import Callable
@@ -21,49 +22,65 @@ from kvstore.server.server import KvServer
 from kvstore.server.space.demand import key_cost, schedule_growth
 from kvstore.state.space_cost import task_cost
 from kvstore.state.tasks.commands.attempts import is_completed
-from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
 
+Calls = list[tuple[Call, Any]]  # each call with its parsed request
+CommandsOf = Callable[[Any], list[TaskCommand]]  # returns the commands that a request puts into the log
 
-def admit(
-    server: KvServer, calls: list[tuple[Call, Any]], commands: Callable[[Any], list[TaskCommand]]
-) -> list[tuple[Call, Any]]:
-    """Return the calls that fit, and refuse the others. `commands` returns what a request puts into the log."""
-    if not (server.alarms.active or server.quota.tight):  # `tight`: the store is close to its quota
+
+def admit_to_quota(server: KvServer, calls: Calls, commands_of: CommandsOf) -> Calls:
+    """Return the calls that fit, and fail the others."""
+    is_near_quota = server.quota.tight
+    if not is_near_quota and not server.alarms.active:
         return calls
-
     if server.quota.has_alarm:
-        admitted = []
-        for call, request in calls:
-            if _passes_alarm(server, call, commands(request)):
-                admitted.append((call, request))
-            else:
-                call.fail(NO_SPACE)
-        return admitted
-
-    def cost_of_keys(request: Any) -> int:
-        return sum([key_cost(txn_of(command)) for command in commands(request) if _added_bytes(server, command)])
-
-    return server.quota.admit(calls, cost_of_keys) if server.quota.tight else calls
+        return _admit_during_alarm(server, calls, commands_of)
+    if is_near_quota:
+        return server.quota.admit(calls, lambda request: _written_key_bytes(server, commands_of(request)))
+    return calls  # the active alarm is not about space
 
 
-def _passes_alarm(server: KvServer, call: Call, commands: list[TaskCommand]) -> bool:
-    """Whether a call may be proposed during a NOSPACE alarm."""
-    cost = sum([_added_bytes(server, command) for command in commands])
-    if not cost:
-        return True
-    # A call with an idempotency key may be a retry of a successful write, so leave the decision to apply. That is safe
-    # only if every command has a `task_cost`, because apply never refuses the other commands for lack of space.
-    return bool(call.text(IDEMPOTENCY_KEY)) and all(map(task_cost, commands))
+def _admit_during_alarm(server: KvServer, calls: Calls, commands_of: CommandsOf) -> Calls:
+    admitted = []
+    for call, request in calls:
+        commands = commands_of(request)
+        adds_data = any(_adds_data(server, command) for command in commands)
+        if not adds_data or _can_leave_decision_to_apply(call, commands):
+            admitted.append((call, request))
+        else:
+            call.fail(NO_SPACE)
+    return admitted
 
 
-def _added_bytes(server: KvServer, command: TaskCommand) -> int:
-    """Return the space that a command needs. Unlike apply's `task_cost`, this counts schedules and follow-up tasks."""
+def _can_leave_decision_to_apply(call: Call, commands: list[TaskCommand]) -> bool:
+    """Whether the call may be a retry, and apply would refuse it if it is not.
+
+    Suppose that a submission succeeds, its response is lost, and then the alarm is raised. The client's retry must
+    succeed, and apply recognizes it by its idempotency key. But apply refuses a new command during the alarm only if
+    it charges for that command. It does not charge for schedules and follow-up tasks, so those must be refused here.
+    """
+    may_be_retry = bool(call.text(IDEMPOTENCY_KEY))
+    return may_be_retry and all(_is_charged_by_apply(command) for command in commands)
+
+
+def _is_charged_by_apply(command: TaskCommand) -> bool:
+    """Whether the command submits tasks, writes keys, or adds a dead letter or a journal entry."""
+    return task_cost(command) > 0
+
+
+def _adds_data(server: KvServer, command: TaskCommand) -> bool:
     if command.HasField("set_schedule"):
-        return schedule_growth(server.store, command.set_schedule.schedule)
-    cost = task_cost(command)
-    if command.HasField("complete"):
-        cost += sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
-        if cost and is_completed(TaskRows(server.store), command.complete):
-            return 0
-    return cost
+        return schedule_growth(server.store, command.set_schedule.schedule) > 0
+    if not command.HasField("complete"):
+        return _is_charged_by_apply(command)
+
+    follow_up_tasks = command.complete.tasks
+    if not follow_up_tasks and not _is_charged_by_apply(command):
+        return False
+    is_repeated = is_completed(TaskRows(server.store), command.complete)
+    return not is_repeated
+
+
+def _written_key_bytes(server: KvServer, commands: list[TaskCommand]) -> int:
+    """Return the space that the commands' txns need. The txn of a repeated completion does not run again."""
+    return sum([key_cost(txn_of(command)) for command in commands if _adds_data(server, command)])

@@ -24,15 +24,15 @@ _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}
 _ESCAPE: Final = re.compile(r"\\(?:u....|.)")  # an escape sequence of JSON, such as \n or \u00e9
 
 
-def contains(task: Task, continued: bytes, text: str, *, whole: bool = False) -> bool:
-    """Whether the text is in the id, in the arguments, or in those with which a run has continued as new.
+def contains(task: Task, restart_payload: bytes, text: str, *, whole: bool = False) -> bool:
+    """Whether the text is in the task's id, in its arguments, or in `restart_payload`.
 
-    continued: the encoded arguments with which a workflow run has last restarted itself, or b"".
+    restart_payload: the encoded arguments with which a workflow run has last restarted itself, or b"".
     whole: ignore a match that may be a part of a longer number, email address, or word of a script without spaces.
     """
     if text == task.id or _has_words(asked_id(task.id), text, whole):
         return True
-    return any(_has_argument(payload, text, whole) for payload in (task.payload, continued) if payload)
+    return any(_has_argument(payload, text, whole) for payload in (task.payload, restart_payload) if payload)
 
 
 def _has_argument(payload: bytes, text: str, whole: bool) -> bool:

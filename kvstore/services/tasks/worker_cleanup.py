@@ -2,8 +2,6 @@
 
 They are not proposed in the worker's name, since its token may have expired and its user may be deleted. Each command
 names the stream that it refers to, and has no effect if the worker has reconnected since.
-
-`worker` is a worker's lease id, `stream` the number of one of its streams, and `holder` its state in the ledger.
 """
 
 import asyncio
@@ -38,19 +36,19 @@ class WorkerCleanup:
         self._server = server
         self._checked_table: AuthTable | None = None  # the auth table at the leader's last check of all workers
 
-    def closed(self, worker: int, stream: int) -> None:
+    def closed(self, worker_id: int, stream_id: int) -> None:
         """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
         seconds = GONE_SECONDS if self._server.node.fitness.makes_progress else DIVERTED_GONE_SECONDS
         start_grace_period = partial(
-            asyncio.get_running_loop().call_later, seconds, self._reassign_unless_reconnected, worker, stream
+            asyncio.get_running_loop().call_later, seconds, self._reassign_unless_reconnected, worker_id, stream_id
         )
-        self._propose_close(worker, stream, start_grace_period)
+        self._propose_close(worker_id, stream_id, start_grace_period)
 
-    def denied(self, worker: int, stream: int) -> None:
+    def denied(self, worker_id: int, stream_id: int) -> None:
         """Stop assigning tasks to a worker that has lost access, and release its tasks without using up retries."""
-        self._propose_close(worker, stream, partial(self._release, worker, stream))
+        self._propose_close(worker_id, stream_id, partial(self._release_attempts, worker_id, stream_id))
 
-    def check_all(self) -> None:
+    def evict_unauthorized(self) -> None:
         """On the leader, call `denied` for each worker that has lost access.
 
         Normally the worker's own member does this. This check covers the case that the member is down.
@@ -66,49 +64,51 @@ class WorkerCleanup:
             return
 
         ledger = self._server.tasks.ledger
-        for holder in list(ledger.workers.values()):
-            is_active = bool(holder.row.capacity or holder.attempts)
-            if is_active and holder.row.user:
-                who = Identity(holder.row.user, table.revision)
-                if refuse_taking_tasks_isolated(table, holder.all_queues, who, ledger) is not None:
-                    self.denied(holder.id, holder.row.stream)
+        for worker in list(ledger.workers.values()):
+            is_active = bool(worker.row.capacity or worker.attempts)
+            if is_active and worker.row.user:
+                who = Identity(worker.row.user, table.revision)
+                if refuse_taking_tasks_isolated(table, worker.all_queues, who, ledger) is not None:
+                    self.denied(worker.id, worker.row.stream)
 
-    def holder(self, worker: int, stream: int) -> Worker | None:
+    def find_worker(self, worker_id: int, stream_id: int) -> Worker | None:
         """Return the worker's state in the ledger, or None if the worker is gone or has another stream by now."""
-        holder = self._server.tasks.ledger.workers.get(worker)
-        if holder is None or holder.row.stream != stream:
+        worker = self._server.tasks.ledger.workers.get(worker_id)
+        if worker is None or worker.row.stream != stream_id:
             return None
-        return holder
+        return worker
 
-    def _reassign_unless_reconnected(self, worker: int, stream: int) -> None:
-        holder = self.holder(worker, stream)
-        if holder is not None and holder.attempts:
-            self._propose_close(worker, stream, lambda: None, is_gone=True)
+    def _reassign_unless_reconnected(self, worker_id: int, stream_id: int) -> None:
+        worker = self.find_worker(worker_id, stream_id)
+        if worker is not None and worker.attempts:
+            self._propose_close(worker_id, stream_id, lambda: None, is_gone=True)
 
-    def _release(self, worker: int, stream: int) -> None:
-        holder = self.holder(worker, stream)
-        if holder is None:
+    def _release_attempts(self, worker_id: int, stream_id: int) -> None:
+        worker = self.find_worker(worker_id, stream_id)
+        if worker is None:
             return
-        for token, delivery in list(holder.attempts.items()):
+        for token, delivery in list(worker.attempts.items()):
             self._release_attempt(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
 
     def _release_attempt(self, request: pb.TaskFailRequest) -> None:
         def is_running() -> bool:
             return request.token in self._server.tasks.ledger.running
 
-        self._propose_until_applied(pb.TaskCommand(fail=request), is_running, then=lambda: None)
+        self._propose_until_applied(pb.TaskCommand(fail=request), is_running, on_applied=lambda: None)
 
-    def _propose_close(self, worker: int, stream: int, then: Callable[[], object], *, is_gone: bool = False) -> None:
-        """Record that the stream has closed, and call `then`. With `is_gone`, the worker also loses its attempts."""
+    def _propose_close(
+        self, worker_id: int, stream_id: int, on_applied: Callable[[], object], *, is_gone: bool = False
+    ) -> None:
+        """Record that the stream has closed, and call `on_applied`. With `is_gone`, its attempts are reassigned."""
 
         def is_current_stream() -> bool:
-            return self.holder(worker, stream) is not None
+            return self.find_worker(worker_id, stream_id) is not None
 
-        request = pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=is_gone)
-        self._propose_until_applied(pb.TaskCommand(work=request), is_current_stream, then)
+        request = pb.TaskWorkRequest(worker=worker_id, stream=stream_id, is_closed=True, is_gone=is_gone)
+        self._propose_until_applied(pb.TaskCommand(work=request), is_current_stream, on_applied)
 
     def _propose_until_applied(
-        self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]
+        self, command: pb.TaskCommand, is_needed: Callable[[], bool], on_applied: Callable[[], object]
     ) -> None:
         """Propose a command again and again until it is applied.
 
@@ -117,10 +117,10 @@ class WorkerCleanup:
 
         def done(result: Result) -> None:
             if not isinstance(result, KvError):
-                then()
+                on_applied()
             elif result != STOPPED and is_needed():
                 asyncio.get_running_loop().call_later(
-                    RETRY_SECONDS, self._propose_until_applied, command, is_needed, then
+                    RETRY_SECONDS, self._propose_until_applied, command, is_needed, on_applied
                 )
 
         propose_as_member(self._server, command, done)

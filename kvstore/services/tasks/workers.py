@@ -5,7 +5,8 @@ without a stream is assigned nothing new, and when its lease expires, its tasks 
 
 Each task is checked against the stream's user when it is sent, and the whole stream whenever users or roles change.
 
-An attempt is a Delivery of the ledger: `item` is its task's id, `number` its fencing token, and `holder` its worker.
+A worker is identified by the id of its lease. An *attempt* is one run of a task on a worker, and is identified by its
+fencing token. The *ledger* is the replicated state of queues and workers, and has a Delivery for each running attempt.
 """
 
 import asyncio
@@ -60,15 +61,15 @@ class Workers:
     def open(self, stream: Stream) -> "WorkerStream":
         return WorkerStream(self, self._server, stream)
 
-    def connected(self, worker: int, stream: "WorkerStream") -> None:
-        before = self._streams.get(worker)
-        self._streams[worker] = stream
-        if before is not None and before is not stream:
-            before.stream.close()
+    def add_stream(self, worker_id: int, stream: "WorkerStream") -> None:
+        previous = self._streams.get(worker_id)
+        self._streams[worker_id] = stream
+        if previous is not None and previous is not stream:
+            previous.stream.close()
 
-    def gone(self, worker: int, stream: "WorkerStream") -> None:
-        if self._streams.get(worker) is stream:
-            del self._streams[worker]
+    def remove_stream(self, worker_id: int, stream: "WorkerStream") -> None:
+        if self._streams.get(worker_id) is stream:
+            del self._streams[worker_id]
 
     def _on_assigned(self, assigned: list[Delivery]) -> None:
         if not self._streams:
@@ -78,14 +79,14 @@ class Workers:
         for delivery in assigned:
             if delivery.holder in self._streams:
                 by_worker.setdefault(delivery.holder, []).append(delivery)
-        for worker, deliveries in by_worker.items():
-            if worker in self._streams:
-                self._streams[worker].send_attempts(deliveries, encoder)
+        for worker_id, deliveries in by_worker.items():
+            if worker_id in self._streams:
+                self._streams[worker_id].send_attempts(deliveries, encoder)
 
     def _on_events(self, events: TaskEvents) -> None:
-        for worker, token in events.cancelled:
-            if worker in self._streams:
-                self._streams[worker].cancel([token])
+        for worker_id, token in events.cancelled:
+            if worker_id in self._streams:
+                self._streams[worker_id].cancel([token])
 
     def _on_snapshot_installed(self) -> None:
         """Close all streams after a snapshot has replaced the state, so that workers reconnect and get their tasks."""
@@ -94,10 +95,10 @@ class Workers:
 
     def _check_again(self) -> None:
         for stream in list(self._streams.values()):
-            stream.check_again()
+            stream.close_if_unauthorized()
 
     def tick(self, now: float) -> None:
-        self.cleanup.check_all()
+        self.cleanup.evict_unauthorized()
         for stream in list(self._streams.values()):
             stream.tick(now)
 
@@ -109,21 +110,24 @@ class WorkerStream:
     def __init__(self, workers: Workers, server: KvServer, stream: Stream) -> None:
         self.stream = stream
         self._workers = workers
+        self._cleanup = workers.cleanup
         self._server = server
         self._stream_id = secrets.randbits(64)
         self._login = Login(server.auth, stream)
-        self._worker = 0  # the worker's lease id; 0 until its first registration
+        self._worker_id = 0  # the worker's lease id; 0 until its first registration
 
         self._registration = pb.TaskWorkRequest()  # the worker's last registration
-        self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
+        self._had_limited_queue = False  # whether a queue had a rate or concurrency limit at that registration
+
+        # The stages of a stream, in their usual order. It can be half-closed or closed at any stage.
         self._is_proposed = False  # whether a registration has been proposed for this stream
         self._is_confirmed = False  # whether the registration is confirmed and the worker was sent its current tasks
-        self._is_leaving = False  # whether the worker has closed its side of the stream
-        self._is_dropped = False  # whether sending has stopped and the cleanup has begun
+        self._is_half_closed = False  # whether the worker has closed its side of the stream
+        self._is_closed = False  # whether sending has stopped and the cleanup has begun
 
         # Attempts are identified by their fencing tokens.
-        self._unsent: deque[int] = deque()  # held back until the worker has read the earlier attempts
-        self._proposing: set[int] = set()  # their start, or the stop of their timeout, is being proposed
+        self._unsent_tokens: deque[int] = deque()  # held back until the worker has read the earlier attempts
+        self._tokens_in_proposal: set[int] = set()  # their start, or the stop of their timeout, is being proposed
         self._last_heartbeats: dict[int, float] = {}  # the time of each attempt's last heartbeat
         self._progress: dict[int, str] = {}  # progress reports that are not in the log yet
         self._progress_proposed_at = 0.0
@@ -133,11 +137,12 @@ class WorkerStream:
 
     @property
     def _is_active(self) -> bool:
-        return self._is_confirmed and not self._is_dropped
+        return self._is_confirmed and not self._is_closed
 
     # From the worker
 
     def received(self, messages: list[bytes]) -> None:
+        """Handle requests. One with `is_beat` only reports on attempts; any other also sets the queues and capacity."""
         for message in messages:
             try:
                 request = pb.TaskWorkRequest.FromString(message)
@@ -151,50 +156,51 @@ class WorkerStream:
             if not request.is_beat:
                 self._register(request)
             elif request.starting and self._is_active:
-                self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
+                self._propose_starts(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
-    def _start(self, tokens: list[int]) -> None:
+    def _propose_starts(self, tokens: list[int]) -> None:
         """Propose the start of these attempts, and confirm it to the worker. The worker retries until confirmed."""
-        attempts = self._held_by_token()
+        attempts = self._attempts_by_token()
         unstarted = [token for token in tokens if token in attempts and attempts[token].awaits_start]
-        proposed = [token for token in unstarted if token not in self._proposing]
+        proposed = [token for token in unstarted if token not in self._tokens_in_proposal]
         if not proposed:
             self._confirm_starts(tokens)
             return
 
         def done(_: Result) -> None:
-            self._proposing.difference_update(proposed)
+            self._tokens_in_proposal.difference_update(proposed)
             self._confirm_starts(tokens)
 
-        self._proposing.update(proposed)
-        request = pb.TaskWorkRequest(worker=self._worker, starting=proposed, is_beat=True)
+        self._tokens_in_proposal.update(proposed)
+        request = pb.TaskWorkRequest(worker=self._worker_id, starting=proposed, is_beat=True)
         propose_as_member(self._server, pb.TaskCommand(work=request), done)
 
     def _confirm_starts(self, tokens: list[int]) -> None:
-        if self._is_dropped:
+        if self._is_closed:
             return
-        attempts = self._held_by_token()
+        attempts = self._attempts_by_token()
         self._cancel_ended(tokens)
         started = [token for token in tokens if token in attempts and not attempts[token].awaits_start]
         if started:
             self._send(pb.TaskWorkResponse(started=started))
 
     def _stop_run_timeouts(self, tokens: list[int]) -> None:
-        """Propose to stop the run timeouts (`at`) of attempts that are stalled, because they wait for the cluster."""
-        attempts = self._held_by_token()
-        with_timeout = {token for token in tokens if token in attempts and attempts[token].at}
-        with_timeout -= self._proposing
+        """Propose to stop the run timeouts of attempts that are stalled, because they wait for the cluster."""
+        attempts = self._attempts_by_token()
+        deadlines = {token: attempts[token].at for token in tokens if token in attempts}
+        with_timeout = {token for token, deadline in deadlines.items() if deadline}
+        with_timeout -= self._tokens_in_proposal
         if with_timeout:
-            self._proposing |= with_timeout
+            self._tokens_in_proposal |= with_timeout
             command = pb.TaskCommand(
-                work=pb.TaskWorkRequest(worker=self._worker, stalled=sorted(with_timeout), is_beat=True)
+                work=pb.TaskWorkRequest(worker=self._worker_id, stalled=sorted(with_timeout), is_beat=True)
             )
-            propose_as_member(self._server, command, lambda _: self._proposing.difference_update(with_timeout))
+            propose_as_member(self._server, command, lambda _: self._tokens_in_proposal.difference_update(with_timeout))
 
     def _record_heartbeats(self, beats: Sequence[pb.TaskBeat]) -> None:
         """Note the heartbeats and their progress reports, and cancel those attempts that have ended."""
         now = asyncio.get_running_loop().time()
-        attempts = self._held_by_token()
+        attempts = self._attempts_by_token()
         for beat in beats:
             if beat.token not in attempts:
                 continue
@@ -205,23 +211,24 @@ class WorkerStream:
 
     def _cancel_ended(self, tokens: list[int]) -> None:
         """Tell the worker to cancel attempts that have ended, in case it was disconnected when they ended."""
-        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
-        if holder is not None and self._is_active:
-            self.cancel([token for token in tokens if token not in holder.attempts])
+        worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
+        # `worker` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
+        if worker is not None and self._is_active:
+            self.cancel([token for token in tokens if token not in worker.attempts])
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
         try:
-            if self._worker and request.worker != self._worker:
+            if self._worker_id and request.worker != self._worker_id:
                 raise bad_request("a stream cannot change its worker")
             check_work(request)
         except KvError as error:
             self._close(error)
             return
 
-        if not self._worker and not request.queues:
+        is_first_registration = not self._worker_id
+        if is_first_registration and not request.queues:
             request.queues.append(DEFAULT_QUEUE)
-        self._worker = request.worker
+        self._worker_id = request.worker
         # Only the registration itself goes into the log. The client must not set the fields that members set.
         request.DiscardUnknownFields()
         request.ClearField("beats")
@@ -242,18 +249,18 @@ class WorkerStream:
         """
         ledger = self._server.tasks.ledger
         names = tuple(request.queues)
-        if not names and self._worker in ledger.workers:
-            names = ledger.workers[self._worker].queues
-        rows = [ledger.queues[name].row for name in names if name in ledger.queues]
-        return any(row.rate or row.concurrency for row in rows)
+        if not names and self._worker_id in ledger.workers:  # a registration without queues keeps the earlier ones
+            names = ledger.workers[self._worker_id].queues
+        settings = [ledger.queues[name].row for name in names if name in ledger.queues]
+        return any(queue.rate or queue.concurrency for queue in settings)
 
     def _propose_registration(self, request: pb.TaskWorkRequest) -> None:
-        if self._is_dropped:
+        if self._is_closed:
             return
         command = pb.TaskCommand(work=request)
         command.work.ClearField("prefetch")
-        self._is_limited = self._has_limited_queue(request)
-        if self._is_limited and request.prefetch < request.capacity:
+        self._had_limited_queue = self._has_limited_queue(request)
+        if self._had_limited_queue and request.prefetch < request.capacity:
             command.work.capacity -= request.prefetch  # the capacity includes the tasks to prefetch
 
         try:
@@ -272,35 +279,35 @@ class WorkerStream:
         if isinstance(result, KvError):
             self._close(result)
             return
-        self.check_again()  # permissions may have changed in the same batch of entries
-        if self._is_confirmed or self._is_dropped:
+        self.close_if_unauthorized()  # permissions may have changed in the same batch of entries
+        if self._is_confirmed or self._is_closed:
             return
 
         self._is_confirmed = True
-        self._workers.connected(self._worker, self)
+        self._workers.add_stream(self._worker_id, self)
         self._report_deleted_groups()
-        attempts = self._held_by_token()
+        attempts = self._attempts_by_token()
         if attempts:
             self.send_attempts(list(attempts.values()))
         else:  # the first response confirms the registration
             body = pb.TaskWorkResponse(is_missing=self._lacks_group()).SerializeToString()
             self.stream.send([self._server.header(self._server.store.current_revision) + body])
-            self._send_unsent()
+            self._flush()
 
     def _lacks_group(self) -> bool:
         """Whether the worker has registered for a consumer group that does not exist."""
-        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        if holder is None:
+        worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
+        if worker is None:
             return False
-        return any(is_subscription(queue) and queue not in self._subscription_queues for queue in holder.queues)
+        return any(is_subscription(queue) and queue not in self._subscription_queues for queue in worker.queues)
 
-    def _held_by_token(self) -> dict[int, Delivery]:
-        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        return {} if holder is None else holder.attempts
+    def _attempts_by_token(self) -> dict[int, Delivery]:
+        worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
+        return {} if worker is None else worker.attempts
 
     # Permissions
 
-    def check_again(self) -> None:
+    def close_if_unauthorized(self) -> None:
         """Close the stream if its user is gone, or may no longer work on its queues."""
         table = self._server.store.auth
         ledger = self._server.tasks.ledger
@@ -313,8 +320,8 @@ class WorkerStream:
             is_user_deleted = bool(self._login.user) and self._login.user not in table.users
             self._close(LOGGED_OUT, is_denied=is_user_deleted)
             return
-        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        if holder is not None and refuse_taking_tasks_isolated(table, holder.all_queues, who, ledger) is not None:
+        worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
+        if worker is not None and refuse_taking_tasks_isolated(table, worker.all_queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)
 
     def _may_receive(self, who: Identity, delivery: Delivery) -> bool:
@@ -322,33 +329,37 @@ class WorkerStream:
         if refuse_taking_tasks_isolated(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
-        task = read_options(TaskRows(store), delivery.item)
+        task_id = delivery.item
+        task = read_options(TaskRows(store), task_id)
         return refuse_task(store.auth, who, task, store) is None
 
     # To the worker
 
     def send_attempts(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
-        self._unsent.extend([delivery.number for delivery in deliveries])
+        tokens = [delivery.number for delivery in deliveries]
+        self._unsent_tokens.extend(tokens)
         # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
-        if len(self._unsent) > 2 * CAPACITY_MAX:
-            self._unsent = deque([token for token in self._unsent if token in self._server.tasks.ledger.running])
+        if len(self._unsent_tokens) > 2 * CAPACITY_MAX:
+            self._unsent_tokens = deque(
+                [token for token in self._unsent_tokens if token in self._server.tasks.ledger.running]
+            )
         # Check here as well as in `tick`, since a consumer group may be created and deleted between two ticks.
         self._report_deleted_groups()
-        self._send_unsent(encoder)
+        self._flush(encoder)
 
-    def _send_unsent(self, encoder: AttemptEncoder | None = None) -> None:
+    def _flush(self, encoder: AttemptEncoder | None = None) -> None:
         """Send at most one response with pending attempts. `drained` sends the rest when the stream has room."""
-        if self._unsent and self.stream.queued_bytes < MESSAGE_BYTES:
-            self._send_some(encoder or AttemptEncoder(self._server.store, self._server.tasks))
-        if self._is_leaving and not self._unsent:
+        if self._unsent_tokens and self.stream.queued_bytes < MESSAGE_BYTES:
+            self._send_next_response(encoder or AttemptEncoder(self._server.store, self._server.tasks))
+        if self._is_half_closed and not self._unsent_tokens:
             self.stream.close()
 
-    def _send_some(self, encoder: AttemptEncoder) -> None:
+    def _send_next_response(self, encoder: AttemptEncoder) -> None:
         store = self._server.store
-        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        attempts = {} if holder is None else holder.attempts
-        who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
-        queues = () if holder is None else holder.queues
+        worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
+        attempts = {} if worker is None else worker.attempts
+        who = self._login.identity()  # this cannot fail, since a stream is closed when its login ends
+        queues = () if worker is None else worker.queues
         ledger = self._server.tasks.ledger
         if store.auth.enabled and refuse_taking_tasks_isolated(store.auth, queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
@@ -357,9 +368,10 @@ class WorkerStream:
         parts = [self._server.header(store.current_revision)]
         cancelled: list[int] = []
         size = 0
-        while self._unsent and size < MESSAGE_BYTES:
-            delivery = attempts.get(self._unsent.popleft())
-            if delivery is None:
+        while self._unsent_tokens and size < MESSAGE_BYTES:
+            token = self._unsent_tokens.popleft()
+            delivery = attempts.get(token)
+            if delivery is None:  # the attempt has ended before it could be sent
                 continue
             if store.auth.enabled and not self._may_receive(who, delivery):
                 self._close(PERMISSION_DENIED, is_denied=True)
@@ -368,7 +380,7 @@ class WorkerStream:
             parts.append(attempt)
             size += len(attempt)
             if delivery.HasField("task") and delivery.task.is_cancelled:
-                cancelled.append(delivery.number)
+                cancelled.append(token)
 
         if size:
             self.stream.send([b"".join(parts)])
@@ -383,13 +395,13 @@ class WorkerStream:
 
         Older clients would mistake a NOT_FOUND error for an expired lease, so a normal response is sent instead.
         """
-        holder = self._workers.cleanup.holder(self._worker, self._stream_id)
-        sources = self._server.tasks.ledger.subscriptions
-        if not (sources or self._subscription_queues):
+        worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
+        subscriptions = self._server.tasks.ledger.subscriptions
+        if not (subscriptions or self._subscription_queues):
             return
-        before = self._subscription_queues
-        self._subscription_queues = set() if holder is None else sources.keys() & holder.queues
-        if any(queue not in sources for queue in before):
+        previous_queues = self._subscription_queues
+        self._subscription_queues = set() if worker is None else subscriptions.keys() & worker.queues
+        if any(queue not in subscriptions for queue in previous_queues):
             self._send(pb.TaskWorkResponse(is_deleted=True))
 
     def _report_pause(self) -> None:
@@ -414,24 +426,24 @@ class WorkerStream:
 
     def tick(self, now: float) -> None:
         """Fail the attempts whose heartbeats have timed out, and propose the progress of the other attempts."""
-        self.check_again()  # a subscription's key range may have changed, and with it the permissions needed
-        if self._workers.cleanup.holder(self._worker, self._stream_id) is None:
+        self.close_if_unauthorized()  # a subscription's key range may have changed, and with it the permissions needed
+        if self._cleanup.find_worker(self._worker_id, self._stream_id) is None:
             self._close(error=None)  # the worker's lease has expired, or the worker has connected to another member
-        if self._is_dropped:
+        if self._is_closed:
             return
         self._report_deleted_groups()
         self._report_pause()
         # A queue's limit was set or removed, which changes whether the worker may prefetch.
-        if self._registration.prefetch and self._is_limited != self._has_limited_queue(self._registration):
+        if self._registration.prefetch and self._had_limited_queue != self._has_limited_queue(self._registration):
             self._propose_registration(self._registration)
 
-        attempts = dict(self._held_by_token())
-        self._check_heartbeats(attempts, now)
+        attempts = dict(self._attempts_by_token())
+        self._fail_silent_attempts(attempts, now)
         if self._progress and now - self._progress_proposed_at >= PROGRESS_SECONDS:
             self._progress_proposed_at = now
             self._propose_progress(attempts)
 
-    def _check_heartbeats(self, attempts: dict[int, Delivery], now: float) -> None:
+    def _fail_silent_attempts(self, attempts: dict[int, Delivery], now: float) -> None:
         self._last_heartbeats = {token: time for token, time in self._last_heartbeats.items() if token in attempts}
         for token, delivery in attempts.items():
             timeout = delivery.task.heartbeat_ms / 1000
@@ -441,17 +453,17 @@ class WorkerStream:
             if now - last_beat > timeout:
                 self._last_heartbeats[token] = now  # do not propose this again before another timeout has passed
                 error = f"the attempt sent no heartbeat for {timeout:g} s"
-                self._propose(pb.TaskCommand(fail=pb.TaskFailRequest(id=delivery.item, token=token, error=error)))
+                self._propose_once(pb.TaskCommand(fail=pb.TaskFailRequest(id=delivery.item, token=token, error=error)))
                 self.cancel([token])
 
     def _propose_progress(self, attempts: dict[int, Delivery]) -> None:
         beats = [pb.TaskBeat(token=token, progress=text) for token, text in self._progress.items() if token in attempts]
         self._progress = {}
         if beats:
-            request = pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)
-            self._propose(pb.TaskCommand(work=request))
+            request = pb.TaskWorkRequest(worker=self._worker_id, beats=beats, is_beat=True)
+            self._propose_once(pb.TaskCommand(work=request))
 
-    def _propose(self, command: pb.TaskCommand) -> None:
+    def _propose_once(self, command: pb.TaskCommand) -> None:
         """Propose a command without retries.
 
         If the proposal is lost, a heartbeat timeout is proposed again after another timeout. A progress report is not
@@ -463,36 +475,36 @@ class WorkerStream:
 
     def drained(self) -> None:
         if self._is_confirmed:
-            self._send_unsent()
+            self._flush()
 
     def half_closed(self) -> None:
         """The worker is leaving: close the stream once its pending responses are sent.
 
         A plain HTTP client ends its request before it reads, so a worker of the JSON gateway leaves by disconnecting.
         """
-        if self._worker and GATEWAY_ACCEPT in self.stream.metadata:
+        if self._worker_id and GATEWAY_ACCEPT in self.stream.metadata:
             return
-        self._is_leaving = True
-        if self._is_confirmed or not self._worker:
-            self._send_unsent()
+        self._is_half_closed = True
+        if self._is_confirmed or not self._worker_id:
+            self._flush()
 
     def closed(self) -> None:
-        self._drop(is_denied=False)
+        self._start_cleanup(is_denied=False)
 
     def _close(self, error: KvError | None, *, is_denied: bool = False) -> None:
         """Close the stream. Clean up at once, because the client may never read far enough to see the close."""
-        self._drop(is_denied=is_denied)
+        self._start_cleanup(is_denied=is_denied)
         self.stream.close(error)
 
-    def _drop(self, *, is_denied: bool) -> None:
-        if self._is_dropped:
+    def _start_cleanup(self, *, is_denied: bool) -> None:
+        if self._is_closed:
             return
-        self._is_dropped = True
-        self._unsent.clear()
-        self._workers.gone(self._worker, self)
+        self._is_closed = True
+        self._unsent_tokens.clear()
+        self._workers.remove_stream(self._worker_id, self)
         if not self._is_proposed:
             return
         if is_denied:
-            self._workers.cleanup.denied(self._worker, self._stream_id)
+            self._cleanup.denied(self._worker_id, self._stream_id)
         else:
-            self._workers.cleanup.closed(self._worker, self._stream_id)
+            self._cleanup.closed(self._worker_id, self._stream_id)

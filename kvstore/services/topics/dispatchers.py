@@ -27,7 +27,7 @@ class Dispatchers:
     def __init__(self, server: KvServer, background: Background) -> None:
         self._server = server
         self._shared = Shared(server)
-        self._leads = False  # whether this member was the leader at the last `_update`
+        self._leads = False  # whether this member was the leader at the last `_start_and_stop`
         # By queue: the subscription's id and the asyncio task of its dispatcher.
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         self._background = background
@@ -35,12 +35,12 @@ class Dispatchers:
 
     async def run(self) -> None:
         while True:
-            self._update()
-            for dispatcher in self._shared.full.values():
-                dispatcher.wake_if_stalled()
+            self._start_and_stop()
+            for dispatcher in self._shared.waiting_for_room.values():
+                dispatcher.wake_if_room_or_stalled()
             await asyncio.sleep(POLL_SECONDS)
 
-    def _update(self) -> None:
+    def _start_and_stop(self) -> None:
         """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
         ledger = self._server.tasks.ledger
         leads = self._server.leads
@@ -50,22 +50,22 @@ class Dispatchers:
             self._leads = leads
             changed = {*ledger.subscriptions, *self._dispatchers}
         for queue in sorted(changed):
-            source = ledger.subscriptions.get(queue)
+            subscription = ledger.subscriptions.get(queue)
             # An ordered subscriber reads the history itself.
-            if leads and source is not None and not source.is_ordered:
-                self._start(queue, source.id)
+            if leads and subscription is not None and not subscription.is_ordered:
+                self._start(queue, subscription.id)
             else:
                 self._stop(queue)
-        self._shared.count = len(self._dispatchers)
+        self._shared.dispatcher_count = len(self._dispatchers)
 
-    def _start(self, queue: str, id_: int) -> None:
+    def _start(self, queue: str, subscription_id: int) -> None:
         """Start a dispatcher, unless one is running for this version of the subscription."""
         if queue in self._dispatchers:
             running_id, _ = self._dispatchers[queue]
-            if running_id == id_:
+            if running_id == subscription_id:
                 return
             self._stop(queue)
-        self._dispatchers[queue] = (id_, self._background.start(self._dispatch(queue, id_)))
+        self._dispatchers[queue] = (subscription_id, self._background.start(self._dispatch(queue, subscription_id)))
 
     def _stop(self, queue: str) -> None:
         if queue in self._dispatchers:
@@ -74,43 +74,43 @@ class Dispatchers:
 
     def _on_events(self, events: TaskEvents) -> None:
         if self._dispatchers or self._server.tasks.ledger.subscriptions:
-            self._update()
+            self._start_and_stop()
         # Wake the dispatchers whose full queues have changed, and those that wait for a certain message to finish.
-        if self._shared.full:
+        if self._shared.waiting_for_room:
             for queue in events.queues:
-                if queue in self._shared.full:
-                    self._shared.full[queue].wake_if_room()
-        if self._shared.tails:
-            for id_ in self._shared.tails.keys() & events.ended:
-                self._shared.tails[id_].set()
+                if queue in self._shared.waiting_for_room:
+                    self._shared.waiting_for_room[queue].wake_if_room()
+        if self._shared.awaited_messages:
+            for message_id in self._shared.awaited_messages.keys() & events.ended:
+                self._shared.awaited_messages[message_id].set()
 
-    async def _dispatch(self, queue: str, id_: int) -> None:
+    async def _dispatch(self, queue: str, subscription_id: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
         retry_seconds = RETRY_SECONDS
         retention = self._server.history.subscriptions
         while True:
-            source = self._server.tasks.ledger.subscriptions.get(queue)
-            # A subscription gets a new id with each change, and `_update` then starts another dispatcher.
-            if source is None or source.id != id_:
+            subscription = self._server.tasks.ledger.subscriptions.get(queue)
+            # A subscription gets a new id with each change, and `_start_and_stop` then starts another dispatcher.
+            if subscription is None or subscription.id != subscription_id:
                 return
 
-            progress_before = _progress(source)
+            progress_before = _progress(subscription)
             try:
                 # If the history has been pruned beyond the offset, move the offset first.
-                if retention.is_behind(source):
+                if retention.is_behind(subscription):
                     await retention.catch_up(queue)
-                await Dispatcher(self._shared, queue, source).run()
+                await Dispatcher(self._shared, queue, subscription).run()
             except* KvError as errors:
                 reason = str(errors.exceptions[0])
                 log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)
             except* Exception:  # this task has no caller that would log the error
                 log.exception("could not dispatch the changes of a subscription", subscription=queue)
 
-            has_advanced = _progress(source) != progress_before
+            has_advanced = _progress(subscription) != progress_before
             retry_seconds = RETRY_SECONDS if has_advanced else min(2 * retry_seconds, RETRY_SECONDS_MAX)
             await asyncio.sleep(retry_seconds)
 
 
-def _progress(source: Subscription) -> tuple[bytes, int]:
+def _progress(subscription: Subscription) -> tuple[bytes, int]:
     """Return a value that changes whenever the group's offset, or that of one of its deferred keys, advances."""
-    return row_after(source.place), source.deferrals
+    return row_after(subscription.place), subscription.deferrals

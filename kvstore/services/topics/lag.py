@@ -3,15 +3,17 @@
 Counting unread changes means reading the history. A measurement therefore has a time limit, and the next measurement
 continues where the previous one stopped. A count that is unfinished is marked as a lower bound.
 
-Positions in the history are compared as the row keys of events. A consumer group may have *deferred* keys, each with an
-offset of its own that lags behind the group's (dispatch.py).
+There are two kinds of subscription. An ordered subscriber reads the history itself. A consumer group gets its messages
+through a queue, and may have *deferred* keys: slow keys, each with an offset of its own that lags behind the group's.
+
+A *row* is the key under which the history stores an event. Rows sort in the order of the changes.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -26,6 +28,8 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.service import queue_info
 from kvstore.services.topics import dispatch
+from kvstore.services.topics.messages import ordering_digest
+from kvstore.services.topics.window import queue_length
 from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of, subscribers, unregistered
 from kvstore.state.topics.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
@@ -35,14 +39,23 @@ STRIDE: Final = 50_000  # revisions that are searched between two checks of the 
 CONSUMER_LENGTH_MAX: Final = 128
 
 
+class _CountStart(NamedTuple):
+    """The state in which a count began. If any of it changes, the count is void."""
+
+    subscription_id: int  # changes with the definition, and with a seek
+    deferrals: int  # changes with the offsets of the deferred keys
+    offset_row: bytes
+    first_row: bytes
+
+
 @dataclass(slots=True)
 class _Count:
     """How far the unread changes of one subscription have been counted."""
 
-    basis: tuple[int, int, bytes, bytes]  # the id, deferrals and offsets; if they change, counting restarts
+    start: _CountStart
     next_row: bytes
     unread: int = 0
-    time: float = 0.0  # when the count was last continued
+    continued_at: float = 0.0
 
 
 @final
@@ -59,37 +72,38 @@ class LagMeter:
         """
         store = self._server.store
         ledger = self._server.tasks.ledger
-        sources = {source.name: source for source in await unregistered(store, ledger)}
-        sources.update({source.name: source for source in ledger.subscriptions.values()})
-        self._counts = {name: count for name, count in self._counts.items() if name in sources}
+        # Older clients store only the offset of an ordered subscription, without registering its definition.
+        stored_by_name = {stored.name: stored for stored in await unregistered(store, ledger)}
+        stored_by_name.update({stored.name: stored for stored in ledger.subscriptions.values()})
+        self._counts = {name: count for name, count in self._counts.items() if name in stored_by_name}
 
         subscriptions: list[Subscription] = []
         lagging: list[Subscription] = []
         budget = store.budget()
-        for name in sorted(filter(is_listed, sources))[:limit]:
-            subscription = self._copy_with_state(sources[name])
+        for name in sorted(filter(is_listed, stored_by_name))[:limit]:
+            subscription = self._copy_with_state(stored_by_name[name])
             subscriptions.append(subscription)
             if subscription.is_ordered:
-                await self._add_subscribers(subscription)
+                await self._fill_in_subscribers(subscription)
             if self._may_have_unread(subscription):
                 lagging.append(subscription)
             await budget.pause_if_spent()
 
         async with self._measuring:
-            await self._add_unread(lagging)
+            await self._fill_in_unread(lagging)
         return subscriptions
 
-    def _copy_with_state(self, source: Subscription) -> Subscription:
+    def _copy_with_state(self, stored: Subscription) -> Subscription:
         subscription = Subscription()
         ledger = self._server.tasks.ledger
-        queue = SUBSCRIPTION_QUEUE + source.name
-        subscription.CopyFrom(source)
-        subscription.place.CopyFrom(offset_of(self._server.store, source))
+        queue = SUBSCRIPTION_QUEUE + stored.name
+        subscription.CopyFrom(stored)
+        subscription.place.CopyFrom(offset_of(self._server.store, stored))
         if queue in ledger.queues:
             subscription.queue.CopyFrom(queue_info(ledger, queue))
         return subscription
 
-    async def _add_subscribers(self, subscription: Subscription) -> None:
+    async def _fill_in_subscribers(self, subscription: Subscription) -> None:
         locks = await subscribers(self._server.store, subscription.name)
         subscription.queue.workers = len(locks)
         if locks:  # the first lock is that of the active subscriber
@@ -103,10 +117,10 @@ class LagMeter:
         """
         if subscription.is_ordered:
             return bool(subscription.key)  # without a definition, its keys are unknown
-        queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
+        queued = queue_length(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
         return queued > dispatch.WINDOW // 2 or bool(subscription.deferred)
 
-    async def _add_unread(self, subscriptions: Sequence[Subscription]) -> None:
+    async def _fill_in_unread(self, subscriptions: Sequence[Subscription]) -> None:
         """Count unread changes until the time is up, beginning with the counts that have waited longest."""
         now = asyncio.get_running_loop().time
         deadline = now() + MEASURE_SECONDS
@@ -115,54 +129,55 @@ class LagMeter:
             subscription.has_more_unread = True  # unless the count finishes below
             if now() < deadline:
                 with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
-                    subscription.has_more_unread = not await self._continue_count(subscription, deadline)
+                    is_exact = await self._continue_count(subscription, deadline)
+                    subscription.has_more_unread = not is_exact
             if count := self._counts.get(subscription.name):
                 subscription.unread = min(count.unread, UNREAD_MAX)
             await budget.pause_if_spent()
 
     def _last_counted(self, subscription: Subscription) -> float:
         count = self._counts.get(subscription.name)
-        return 0 if count is None else count.time
+        return 0 if count is None else count.continued_at
 
-    async def _continue_count(self, source: Subscription, deadline: float) -> bool:
-        """Continue the count, and return whether it is finished."""
+    async def _continue_count(self, subscription: Subscription, deadline: float) -> bool:
+        """Continue the count, and return whether it has reached the newest change without exceeding UNREAD_MAX."""
         store = self._server.store
         now = asyncio.get_running_loop().time
-        bounds = range_bounds(source.key, source.range_end)
-        offset_row = row_after(source.place)
-        deferred_rows = {key.order: row_after(key.place) for key in source.deferred}
-        count = self._resume_count(source, offset_row, deferred_rows)
-        count.time = now()
+        bounds = range_bounds(subscription.key, subscription.range_end)
+        offset_row = row_after(subscription.place)
+        deferred_rows = {key.order: row_after(key.place) for key in subscription.deferred}
+        count = self._resume_count(subscription, offset_row, deferred_rows)
+        count.continued_at = now()
 
         def must_stop() -> bool:
             return count.unread >= UNREAD_MAX or now() >= deadline
 
         end = schema.event_from(store.current_revision + 1)
         while count.next_row < end and not must_stop():
-            stop = self._end_of_stride(count.next_row, end)
-            async with aclosing(events_of(store, *bounds, count.next_row, stop)) as batches:
+            stride_end = self._end_of_stride(count.next_row, end)
+            async with aclosing(events_of(store, *bounds, count.next_row, stride_end)) as batches:
                 async for events in batches:
-                    count.unread += _unread_among(events, Records(store), source, offset_row, deferred_rows)
+                    count.unread += _count_unread(events, Records(store), subscription, offset_row, deferred_rows)
                     last_row, _ = events[-1]
                     count.next_row = last_row + b"\0"
                     if must_stop():
                         return False
-            count.next_row = stop
+            count.next_row = stride_end
         return count.next_row >= end and count.unread <= UNREAD_MAX
 
-    def _resume_count(self, source: Subscription, offset_row: bytes, deferred_rows: dict[bytes, bytes]) -> _Count:
+    def _resume_count(self, subscription: Subscription, offset_row: bytes, deferred_rows: dict[bytes, bytes]) -> _Count:
         """Return the subscription's previous count if it is still valid, or else a new one."""
-        resume_row = max(offset_row, schema.event_from(resume_revision(source, source.place)))
+        resume_row = max(offset_row, schema.event_from(resume_revision(subscription, subscription.place)))
         first_unread = min([resume_row, *deferred_rows.values()])
         # The changes before the horizon have been pruned, and cannot be counted.
-        horizon = self._server.store.horizon.highest(*range_bounds(source.key, source.range_end))
+        horizon = self._server.store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
         first_row = max(first_unread, schema.event_from(max(horizon, 1)))
 
-        basis = (source.id, source.deferrals, offset_row, first_row)
-        count = self._counts.get(source.name)
-        if count is None or count.basis != basis:
-            count = _Count(basis, first_row)
-            self._counts[source.name] = count
+        start = _CountStart(subscription.id, subscription.deferrals, offset_row, first_row)
+        count = self._counts.get(subscription.name)
+        if count is None or count.start != start:
+            count = _Count(start, next_row=first_row)
+            self._counts[subscription.name] = count
         return count
 
     def _end_of_stride(self, start: bytes, end: bytes) -> bytes:
@@ -174,28 +189,30 @@ class LagMeter:
         return min(end, schema.event_from(revision + STRIDE))
 
 
-def _unread_among(
+def _count_unread(
     events: list[StoredEvent],
     records: Records,
-    source: Subscription,
+    subscription: Subscription,
     offset_row: bytes,
     deferred_rows: dict[bytes, bytes],
 ) -> int:
     """Count the events that the subscription wants and has not read.
 
     Events are unread from `offset_row` on, and those of a deferred key from its row in `deferred_rows` on.
+    That dict is keyed by the digests of the keys.
     """
-    pattern = pattern_of(source)
-    queue = SUBSCRIPTION_QUEUE + source.name
+    pattern = pattern_of(subscription)
+    queue = SUBSCRIPTION_QUEUE + subscription.name
     if pattern is not None:  # subscribers of topics do not get the deletes with which the cluster frees space
         events = [(row, event) for row, event in events if not is_reclaimed(records, row, event)]
-    keyed = [(row, event_key(event)) for row, event in events if is_of_kind(source.kind, event)]
+    rows_and_keys = [(row, event_key(event)) for row, event in events if is_of_kind(subscription.kind, event)]
 
-    first_rows: dict[bytes, bytes] = {}  # for each key that the subscription wants
-    for key in {key for _, key in keyed}:
-        if is_wanted(pattern, key):
-            first_rows[key] = (
-                deferred_rows.get(dispatch.order_digest(queue, key), offset_row) if deferred_rows else offset_row
-            )
-    unread = [row for row, key in keyed if key in first_rows and row >= first_rows[key]]
-    return len(unread)
+    keys = {key for _, key in rows_and_keys}
+    wanted_keys = [key for key in keys if is_wanted(pattern, key)]
+    unread_from = dict.fromkeys(wanted_keys, offset_row)
+    if deferred_rows:
+        for key in wanted_keys:
+            unread_from[key] = deferred_rows.get(ordering_digest(queue, key), offset_row)
+
+    unread_rows = [row for row, key in rows_and_keys if key in unread_from and row >= unread_from[key]]
+    return len(unread_rows)

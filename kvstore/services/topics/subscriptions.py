@@ -1,7 +1,10 @@
-"""Creates, changes, deletes and lists subscriptions. The consumers of a group are workers (workers.py).
+"""Creates, changes, deletes and lists subscriptions, of which there are two kinds.
+
+A *consumer group* gets its messages through a task queue. An *ordered* subscriber reads the history itself, and stores
+its offset in a key. An ordered subscription is *unregistered* if it has that key but no stored definition. That is the
+case with older clients, and in a cluster below the feature level LEVEL_DELIVERY.
 
 A request with `keep` comes from a consumer that connects: it creates a missing subscription, and keeps an existing one.
-An ordered subscription is *unregistered* if it has an offset key but no stored definition, as with older clients.
 """
 
 import asyncio
@@ -35,7 +38,7 @@ from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request, check_name, check_size
 from kvstore.services.tasks.old_levels import check_early
 from kvstore.services.tasks.service import TaskService
-from kvstore.services.topics import dispatch
+from kvstore.services.topics import messages
 from kvstore.services.topics.lag import LagMeter
 from kvstore.services.topics.warning import warning_for
 from kvstore.state.applier import AppliedResult
@@ -56,7 +59,7 @@ SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the
 CLEARING_POLL_SECONDS: Final = 0.05
 CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old messages to be removed
 
-_ORDERED: Final = "ordered subscriptions"
+_ORDERED_FEATURE: Final = "ordered subscriptions"
 # The fields that a client may set
 _CLIENT_FIELDS: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))
 
@@ -104,20 +107,22 @@ class SubscriptionService:
         requested = request.subscription
         request.DiscardUnknownFields()
         fill_in(requested)
-        is_from_subscriber = requested.is_ordered and request.keep
-        if not is_from_subscriber:
+        is_ordered_subscriber_connecting = requested.is_ordered and request.keep
+        if not is_ordered_subscriber_connecting:
             await server.features.require(CONSUMER_GROUPS)
 
-        # A pattern that looks like another system's wildcards is refused, unless a topic has exactly that name.
-        depends_on_store = bool(request.from_time or request.from_revision or foreign_syntax(requested.pattern))
-        if depends_on_store or not self._has_delivery_level:
+        has_start = bool(request.from_time or request.from_revision)
+        needs_current_state = has_start or bool(foreign_syntax(requested.pattern))
+        if needs_current_state or not self._has_delivery_level:
             await server.linearizable()
-            self._check_against_store(call, request)
+            self._check_permissions(call, request)  # first, because the other errors reveal something about the keys
+            self._check_pattern(requested)
+            self._resolve_start(request)
 
         if not self._has_delivery_level:
             # Ordered subscriptions cannot be registered below LEVEL_DELIVERY. Report success anyway, since
             # the subscriber works without a registration.
-            if is_from_subscriber:
+            if is_ordered_subscriber_connecting:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
             changes_unregistered = not request.keep and self._is_unregistered(requested.name)
@@ -131,7 +136,7 @@ class SubscriptionService:
         text = warning_for(server.store, request, self._existing(requested.name))
         warning = pb.TaskSetSubscriptionResponse(warning=text).SerializeToString()
         [result] = await self._propose(call, command)
-        await self._wait_cleared(requested.name)
+        await self._wait_for_old_messages_removed(requested.name)
         # Only an ordered subscription's result has a body. Concatenated protobuf messages are parsed as one.
         pause = self._encode_pause(requested.name) if result.body else b""
         call.reply(server.header(result.revision) + result.body + pause + warning)
@@ -140,7 +145,7 @@ class SubscriptionService:
         """Raise KvError unless the caller may change the subscription, and the cluster supports ordered ones."""
         who = self._server.auth.identify(call)
         check(refuse_change(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
-        await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY, who.user)
+        await self._server.features.require_level(_ORDERED_FEATURE, schema.LEVEL_DELIVERY, who.user)
 
     def _encode_pause(self, name: str) -> bytes:
         """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""
@@ -160,25 +165,32 @@ class SubscriptionService:
     def _is_unregistered(self, name: str) -> bool:
         return self._existing(name) is None and stored_offset(self._server.store, name) is not None
 
-    def _check_against_store(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        """Check the pattern and the start position, and convert a start time to a revision. Raises KvError."""
+    def _check_permissions(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         store = self._server.store
-        requested = request.subscription
         ledger = self._server.tasks.ledger
-        if store.auth.enabled:  # check permissions first, because the errors below reveal something about the keys
+        if store.auth.enabled:
             command = TaskCommand(set_subscription=request)
             check(refuse(store.auth, command, self._server.auth.identify(call), TaskRows(store), ledger))
 
+    def _check_pattern(self, requested: Subscription) -> None:
+        """Refuse a new pattern that looks like another system's wildcards, unless a topic has exactly that name."""
         existing = self._existing(requested.name)
-        has_offset = stored_offset(store, requested.name) is not None
-        # The pattern of an unregistered subscription is unknown, and is assumed to be unchanged.
-        is_new_pattern = not has_offset if existing is None else existing.pattern != requested.pattern
-        if is_new_pattern:
-            problem = foreign_syntax(requested.pattern)
-            if problem and not self._has_topic(requested):
-                raise bad_request(problem)
+        if existing is not None and existing.pattern == requested.pattern:
+            return
+        if self._is_unregistered(requested.name):
+            return  # its pattern is unknown, and is assumed to be unchanged
+        problem = foreign_syntax(requested.pattern)
+        if problem and not self._has_topic(requested):
+            raise bad_request(problem)
 
-        has_position = has_offset if requested.is_ordered else existing is not None
+    def _resolve_start(self, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Set `from_revision` from the request's start time, if it has one, and validate it. Raises KvError."""
+        store = self._server.store
+        requested = request.subscription
+        existing = self._existing(requested.name)
+        has_offset_key = stored_offset(store, requested.name) is not None
+
+        has_position = has_offset_key if requested.is_ordered else existing is not None
         if request.keep and has_position:
             # Ignore the requested start position: the subscription exists, and that position may be pruned by now.
             request.ClearField("from_revision")
@@ -190,16 +202,16 @@ class SubscriptionService:
         if request.from_revision > store.current_revision + 1:
             raise FUTURE_REVISION.fresh()
 
-        exists = existing is not None or has_offset
+        exists = existing is not None or has_offset_key
         is_seek = request.from_revision > 0 and not request.keep
         if exists and is_seek:
             self._check_not_pruned(updated(existing, requested), request.from_revision)
 
-    def _check_not_pruned(self, source: Subscription, revision: int) -> None:
+    def _check_not_pruned(self, subscription: Subscription, revision: int) -> None:
         store = self._server.store
-        horizon = 0
-        if source.key:
-            horizon = store.horizon.highest(*range_bounds(source.key, source.range_end))
+        horizon = 0  # the history of the subscribed keys has been pruned before this revision
+        if subscription.key:
+            horizon = store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
         first_needed = max(revision, 2)  # revision 1 is the empty store, and has no change
         if first_needed < max(horizon, store.first_revision):
             raise pruned_error(store, f"revision {revision}", horizon)
@@ -213,7 +225,8 @@ class SubscriptionService:
         return bool(scan.rows(1)) or not scan.done
 
     def _revision_since(self, time: int) -> int:
-        now = self._server.log_time() - read_offset(self._server.store)
+        clock_correction = read_offset(self._server.store)
+        now = self._server.log_time() - clock_correction
         ahead = (time - now) / SECOND
         if ahead > SKEW_SECONDS:
             raise KvError(FUTURE_REVISION.code, f"kvstore: the start lies {ahead:.0f} s in the future")
@@ -221,14 +234,14 @@ class SubscriptionService:
 
     def _fill_in_omitted(self, request: pb.TaskSetSubscriptionRequest) -> None:
         """Fill in the settings that the request omits. Below LEVEL_DELIVERY, apply overwrites all settings."""
-        source = updated(self._existing(request.subscription.name), request.subscription)
-        if not source.key:
+        subscription = updated(self._existing(request.subscription.name), request.subscription)
+        if not subscription.key:
             raise NO_KEYS.fresh()
-        _clear_state(source)
-        request.subscription.CopyFrom(source)
+        _clear_cluster_fields(subscription)
+        request.subscription.CopyFrom(subscription)
         request.request_id = 0
 
-    async def _wait_cleared(self, name: str) -> None:
+    async def _wait_for_old_messages_removed(self, name: str) -> None:
         """Wait briefly until old messages are removed, so that a list right after a seek does not show them."""
         for _ in range(CLEARING_POLLS):
             queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
@@ -257,7 +270,7 @@ class SubscriptionService:
                 await self._propose(call, *cancellations)
                 await budget.pause_if_spent()
                 after = page[-1].task.id
-        await self._wait_cleared(request.name)
+        await self._wait_for_old_messages_removed(request.name)
         self._tasks.reply(call, pb.TaskDeleteSubscriptionResponse())
 
     async def _add_dead_letter(self, call: Call, request: pb.TaskAddDeadLetterRequest) -> None:
@@ -267,7 +280,7 @@ class SubscriptionService:
             raise bad_request("a dead letter needs the revision and position of its change")
 
         request.DiscardUnknownFields()
-        request.key = request.key[: dispatch.KEY_BYTES_MAX]
+        request.key = request.key[: messages.KEY_BYTES_MAX]
         request.error = shorten(request.error, ERROR_LENGTH_MAX)
         request.attempts = min(request.attempts, 2**31)
         if not self._server.quota.can_drain:
@@ -285,17 +298,17 @@ class SubscriptionService:
         queue = SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
             check(refuse_taking_tasks_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
-        source = ledger.subscriptions.get(queue)
-        if source is None or not source.is_ordered:
+        subscription = ledger.subscriptions.get(queue)
+        if subscription is None or not subscription.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
 
         retention = self._server.history.subscriptions
-        if retention.is_behind(source):
+        if retention.is_behind(subscription):
             await retention.catch_up(queue)
         # Take the later offset, since the subscriber may have read further than it has stored.
-        offset = max(offset_of(store, source), request.after, key=row_after)
-        gap = source.gap if has_open_gap(source, offset) else None
-        self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(source, offset), gap=gap))
+        offset = max(offset_of(store, subscription), request.after, key=row_after)
+        gap = subscription.gap if has_open_gap(subscription, offset) else None
+        self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(subscription, offset), gap=gap))
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()
@@ -331,7 +344,7 @@ def fill_in(subscription: Subscription) -> None:
     check_size("the key of a subscription", subscription.key, KEY_BYTES_MAX)
     check_size("the range end of a subscription", subscription.range_end, KEY_BYTES_MAX)
 
-    _clear_state(subscription)
+    _clear_cluster_fields(subscription)
     if subscription.pattern:
         try:
             subscription.key = pattern_prefix(subscription.pattern)
@@ -346,11 +359,11 @@ def fill_in(subscription: Subscription) -> None:
         raise bad_request(EMPTY_RANGE)
 
 
-def _clear_state(source: Subscription) -> None:
+def _clear_cluster_fields(subscription: Subscription) -> None:
     """Clear the fields that only the cluster may set."""
-    for field, _ in source.ListFields():
+    for field, _ in subscription.ListFields():
         if field.name not in _CLIENT_FIELDS:
-            source.ClearField(field.name)  # type: ignore[arg-type]
+            subscription.ClearField(field.name)  # type: ignore[arg-type]
 
 
 def _hide_keys(subscription: Subscription) -> None:

@@ -14,6 +14,7 @@ from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
 from kvstore.server.space import old_levels
 from kvstore.services.topics import dispatch
+from kvstore.services.topics.window import queue_length
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.topics import ORDERS, Measure, both_kinds, publish, read
@@ -81,7 +82,7 @@ async def test_group_waits_while_its_dead_letters_exceed_the_quota_and_then_goes
             await messages.failed(dead, "e" * 1000, final=True)
             await publish(client, range(1, 2), key="")
             await until(lambda: any("dispatch waits" in line["event"] for line in logged))
-            assert dispatch.fed(member.server.tasks.ledger, "kvstore/subscription/mail") == 0
+            assert queue_length(member.server.tasks.ledger, "kvstore/subscription/mail") == 0
             await client.set_prefix_quota("kvstore/subscriptions/mail", max_bytes=2000)
             assert (await anext(reader)).value == b"1"
 

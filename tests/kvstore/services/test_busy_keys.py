@@ -12,6 +12,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand, TasksFeed
 from kvstore.services.topics import dispatch, dispatchers
+from kvstore.services.topics.window import queue_length
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -58,7 +59,7 @@ async def test_stuck_keys_do_not_block_other_keys_and_every_key_stays_in_order(
                     await messages.done(message)
                 else:
                     stuck.append(message)
-            assert dispatch.fed(member.server.tasks.ledger, QUEUE) <= WINDOW * (len(busy) + 1)
+            assert queue_length(member.server.tasks.ledger, QUEUE) <= WINDOW * (len(busy) + 1)
             for message in stuck:
                 await messages.done(message)
             while any(len(received[key]) < 45 for key in busy):

@@ -21,6 +21,7 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.services.topics import dispatch
+from kvstore.services.topics.window import queue_length
 from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
@@ -56,7 +57,7 @@ async def test_group_queue_holds_a_window_of_messages_but_the_lag_counts_all(
         await client.publish("other", "x")
         await client.set_subscription("mail", topic="ord*")
         queues = member.server.tasks.ledger.queues
-        while dispatch.fed(member.server.tasks.ledger, "kvstore/subscription/mail") < 4:
+        while queue_length(member.server.tasks.ledger, "kvstore/subscription/mail") < 4:
             await client.get("x")
         assert queues["kvstore/subscription/mail"].row.waiting == 1, "the others wait for the first one of their key"
         assert [one.waiting for one in await client.tasks.subscriptions()] == [10]

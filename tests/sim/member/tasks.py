@@ -21,7 +21,7 @@ from kvstore.pb import history_pb2, quota_pb2, rpc_pb2
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.server.requests.proposal import Proposal
-from kvstore.services.topics.dispatch import fed
+from kvstore.services.topics.window import queue_length
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.options import KEEP_MS
@@ -119,7 +119,7 @@ class Crew:
                     newest = max([KeyValue.FromString(row).mod_revision for row in rows], default=0)
                 source = ledger.subscriptions.get(_QUEUES[-1])
                 self._newest = newest
-                return source is not None and source.place.revision >= newest and not fed(ledger, _QUEUES[-1])
+                return source is not None and source.place.revision >= newest and not queue_length(ledger, _QUEUES[-1])
         return False
 
     def check_read(self, events: "dict[int, list[Event]]") -> None:
