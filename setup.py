@@ -37,7 +37,7 @@ MODULES: Final = {
     "kvstore/mvcc/watch": "catch_up encoding hub index",
     "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
     "receipts shortcuts txn",
-    "kvstore/state/tasks/ledger": "assignment index queue_state usage",
+    "kvstore/state/tasks/ledger": "assignment deliveries index queue_state usage",
     "kvstore/state/tasks": "lifecycle rows timer_rows",
     "kvstore/state/tasks/admission": "quotas",
     "kvstore/state/tasks/commands": "appends attempts cancellation retries signals submission timers",

@@ -32,10 +32,10 @@ from kvstore.auth.table import Identity
 from kvstore.common.failpoints import fail_async
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import revoke
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
@@ -43,7 +43,7 @@ from kvstore.state import auth, shortcuts
 from kvstore.state.checks import single_key
 from kvstore.state.cluster import alarms, members
 from kvstore.state.command import UnknownRequest, parse_batch
-from kvstore.state.draining import is_draining
+from kvstore.state.draining import is_exempt_from_nospace
 from kvstore.state.leases import leases_to_revoke
 from kvstore.state.newer_fields import ALL_FIELDS_LEVEL, without_newer_fields
 from kvstore.state.operations import Result, apply_operation, txn_in
@@ -270,7 +270,7 @@ class Applier:
             newest_applied = identity
             group.user = request.user
             result: Result | None
-            if request.idempotency_tag and group.feature_level >= schema.LEVEL_WRITES:
+            if request.idempotency_tag and group.feature_level >= LEVEL_WRITES:
                 result = await self._apply_once(group, entry.term, origins, request, position, is_ours)
             else:
                 result = self._try_shortcut(group, origins, request, position, is_ours)
@@ -349,7 +349,7 @@ class Applier:
 
         who = Identity(request.user, request.auth_revision)
         # These responses hold no values, and the name that they were for may now be another team's.
-        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.has_index:
+        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= LEVEL_TASK_INDEX:
             return group.auth.table.refuse_stale(who)
         return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
 
@@ -387,9 +387,9 @@ class Applier:
         refused = alarms.refusal(self._alarms, request, txn)
         if refused is None or refused != errors.NO_SPACE:
             return refused
-        if is_draining(group, request, txn):
+        if is_exempt_from_nospace(group, request, txn):
             return None
-        is_completion = group.feature_level >= schema.LEVEL_WRITES and request.task.HasField("complete")
+        is_completion = group.feature_level >= LEVEL_WRITES and request.task.HasField("complete")
         if is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete):
             return None
         return refused
@@ -403,7 +403,7 @@ class Applier:
             return leases
         for lease in leases:
             await revoke(group, lease)
-            await attempts.worker_gone(self.tasks.lifecycle, group, lease)
+            await attempts.end_lost_attempts(self.tasks.lifecycle, group, lease)
             if group.end_request():
                 origins.append(encode_origin(group.revision_varint, position, request))
         return AppliedResult(group.current_revision, b"")

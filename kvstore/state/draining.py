@@ -1,13 +1,19 @@
 """Recognises the writes that a subscriber needs to drain its backlog. Quotas exempt them, or no backlog could shrink.
 
-An ordered subscriber processes messages one at a time, and keeps its *progress* in three keys under SUBSCRIPTION_KEYS:
+An ordered subscriber processes messages one at a time, and keeps its *progress* in three keys under SUBSCRIPTION_KEYS.
+For a subscription named `mail`, they are:
 
-    NAME                its offset: the (revision, position in that revision) of the last processed message
-    NAME/LEASE          its lock; each subscriber that competes for the subscription has one, under its lease in hex
-    NAME<tab>attempts   its failed attempts at the current message
+    mail                its offset: the (revision, position in that revision) of the last processed message
+    mail/1f3a           a lock; each subscriber that competes for the subscription has one, named by its lease in hex
+    mail<tab>attempts   its failed attempts at the current message
 
-A put of such a key is exempt only if the subscription exists and the value is small. The definition of a subscription
-is found by the name of its task queue, which is SUBSCRIPTION_QUEUE + NAME.
+There are three exemptions:
+
+    is_progress              a put of such a key may exceed the quota of its prefix
+    acknowledges_message     a txn that consumes a message may publish under a prefix whose backlog is full
+    is_exempt_from_nospace   a request that stores only progress or a dead letter is applied although the store is full
+
+Subscriptions are looked up by the name of their task queue, which is SUBSCRIPTION_QUEUE followed by their own name.
 """
 
 from typing import Final
@@ -20,50 +26,59 @@ from kvstore.mvcc.quotas import QuotaTable
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.space_cost import op_cost
 from kvstore.state.topics.selection import may_read
 
 OFFSET_BYTES_MAX: Final = 32
 LOCK_BYTES_MAX: Final = 300  # room for a host name and a process id
 ATTEMPTS_BYTES_MAX: Final = 50_000  # room for the longest error text, escaped for JSON
-_BEFORE_ALL_MESSAGES: Final = (0, 0)  # the offset of a subscription that has none stored
+_ATTEMPTS_SUFFIX: Final = "\tattempts"
+_BEFORE_ALL_MESSAGES: Final[tuple[int, int]] = (0, 0)  # the offset of a subscription that has none stored
 
 
 def is_progress(table: QuotaTable, feature_level: int, put: AnyPut) -> bool:
     """Whether a put records the progress of an ordered subscriber."""
     if feature_level < schema.LEVEL_TRANSACTIONS or not put.key.startswith(SUBSCRIPTION_KEYS):
         return False
-
-    relative_key = put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="surrogateescape")
-    size = len(put.value)
-    if put.lease:  # a lock
-        suffix = f"/{put.lease:x}"
-        is_valid_value = size <= LOCK_BYTES_MAX
-    elif "\t" in relative_key:  # an attempt counter
-        suffix = "\tattempts"
-        is_valid_value = size <= ATTEMPTS_BYTES_MAX
-    else:  # an offset
-        suffix = ""
-        is_valid_value = size <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
-    if not is_valid_value or not relative_key.endswith(suffix):
+    name = _subscription_name(put)
+    if name is None:
         return False
-
-    subscription = table.subscriptions().get(SUBSCRIPTION_QUEUE + relative_key.removesuffix(suffix))
+    subscription = table.subscriptions().get(SUBSCRIPTION_QUEUE + name)
     return subscription is not None and subscription.is_ordered
 
 
-def advanced_queue(group: WriteGroup, ops: list[AnyOp]) -> str:
-    """Return the queue of the ordered subscription whose offset the first operation moves forward, or ""."""
+def _subscription_name(put: AnyPut) -> str | None:
+    """Return the name in the key of a lock, an attempt counter or an offset. Returns None for any other put.
+
+    The values must be small, so that these keys are of little use for storing data beyond a quota.
+    """
+    key = put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="surrogateescape")
+    value_bytes = len(put.value)
+    if put.lease:
+        lease_suffix = f"/{put.lease:x}"
+        is_lock = key.endswith(lease_suffix) and value_bytes <= LOCK_BYTES_MAX
+        return key.removesuffix(lease_suffix) if is_lock else None
+    if "\t" in key:
+        is_counter = key.endswith(_ATTEMPTS_SUFFIX) and value_bytes <= ATTEMPTS_BYTES_MAX
+        return key.removesuffix(_ATTEMPTS_SUFFIX) if is_counter else None
+    is_offset = value_bytes <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
+    return key if is_offset else None
+
+
+def advanced_subscription(group: WriteGroup, ops: list[AnyOp]) -> Subscription | None:
+    """Return the subscription whose offset a txn moves forward, if any. That put must be the first operation."""
     if not ops:
-        return ""
+        return None
     put = ops[0].request_put
     if not is_progress(group.store.quotas, group.feature_level, put):
-        return ""
-    queue = SUBSCRIPTION_QUEUE + put.key.removeprefix(SUBSCRIPTION_KEYS).decode()
-    # Only the key of an offset has no suffix, and so gives the name of an existing queue.
-    if queue in group.store.quotas.subscriptions() and _moves_forward(group, put):
-        return queue
-    return ""
+        return None
+    # Take the whole key as a name. That finds `mail` for its offset, but not for its lock `mail/1f3a`.
+    name = put.key.removeprefix(SUBSCRIPTION_KEYS).decode()
+    subscription = group.store.quotas.subscriptions().get(SUBSCRIPTION_QUEUE + name)
+    if subscription is not None and _moves_forward(group, put):
+        return subscription
+    return None
 
 
 def _moves_forward(group: WriteGroup, put: AnyPut) -> bool:
@@ -71,20 +86,24 @@ def _moves_forward(group: WriteGroup, put: AnyPut) -> bool:
     new_offset = decode_offset(put.value)
     if new_offset is None:
         return False
-    stored = KeyValue.FromString(group.get_latest(put.key) or b"")
-    old_offset = decode_offset(stored.value) or _BEFORE_ALL_MESSAGES
+    old_offset = _BEFORE_ALL_MESSAGES
+    stored = group.get_latest(put.key)
+    if stored is not None:
+        old_offset = decode_offset(KeyValue.FromString(stored).value) or _BEFORE_ALL_MESSAGES
     first_future_offset = (group.current_revision + 1, 0)
     return old_offset < new_offset < first_future_offset
 
 
-def acknowledges_message(group: WriteGroup, prefix: bytes, ops: list[AnyOp], completed_queue: str) -> bool:
+def acknowledges_message(group: WriteGroup, prefix: bytes, ops: list[AnyOp], completed_queue: str | None) -> bool:
     """Whether a txn acknowledges a message for a subscription that reads the prefix.
 
-    A consumer group acknowledges by completing a task, whose queue is `completed_queue`. If the txn completes no task,
-    that is "", and the txn may be that of an ordered subscriber, which acknowledges by advancing its offset.
+    A consumer group acknowledges by completing a task, and an ordered subscriber by advancing its offset.
+    `completed_queue` is the queue of the task that the txn completes, if it completes one.
     """
-    queue = completed_queue or advanced_queue(group, ops)
-    subscription = group.store.quotas.subscriptions().get(queue)
+    if completed_queue:
+        subscription = group.store.quotas.subscriptions().get(completed_queue)
+    else:
+        subscription = advanced_subscription(group, ops)
     return subscription is not None and may_read(subscription, prefix)
 
 
@@ -96,7 +115,7 @@ def only_progress(table: QuotaTable, feature_level: int, txn: AnyTxn | None) -> 
     return all(is_progress(table, feature_level, op.request_put) for op in writes)
 
 
-def is_draining(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
+def is_exempt_from_nospace(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
     """Whether a request helps a subscriber drain its backlog, and is therefore applied despite the NOSPACE alarm.
 
     The member that receives such a request still refuses it once the store has reached twice the quota.

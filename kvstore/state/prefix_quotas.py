@@ -86,12 +86,12 @@ def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
 
 
 async def check_txn(
-    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes], allowance: Allowance, queue: str
+    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes], allowance: Allowance, completed_queue: str | None
 ) -> None:
     """Check the operations that a txn will run against the prefix quotas. Raises KvError.
 
     `counters` has the values that the txn's increments will write, by key. `allowance` is charged for the deleted keys
-    that have to be read. `queue` is the queue of the task or message that the txn completes, if any.
+    that have to be read. `completed_queue` is the queue of the task or message that the txn completes, if any.
     """
     quotas = group.quotas
     if quotas is None:
@@ -99,7 +99,7 @@ async def check_txn(
     written = {op.request_put.key for op in ops} | counters.keys()
     for prefix in _topic_prefixes(quotas, written):
         quota = quotas.quota(prefix)
-        if is_backlog_full(quota) and not acknowledges_message(group, prefix, ops, queue):
+        if is_backlog_full(quota) and not acknowledges_message(group, prefix, ops, completed_queue):
             raise refusal(quotas, backlog_limit(quota))
 
     puts, deleted = _net_writes(group, ops, written, counters)

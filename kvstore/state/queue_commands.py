@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, final
 
 from kvstore.auth.table import Identity
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
+from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_ISOLATION, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
@@ -29,7 +29,7 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks.admission import level7_quotas, quotas
-from kvstore.state.tasks.admission.ids import resolve
+from kvstore.state.tasks.admission.ids import resolve_names
 from kvstore.state.tasks.admission.limits import check_room
 from kvstore.state.tasks.admission.permissions import refuse, refuse_isolated
 from kvstore.state.tasks.commands import (
@@ -109,14 +109,8 @@ class Tasks:
     def begin_entry(self, group: WriteGroup) -> None:
         """Take the time of the next entry, and enable the rules of its feature level."""
         self._entry_time = group.entry_time
-        self.lifecycle.has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
-        self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
-        self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
-        self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
-        self.lifecycle.has_run_status = group.feature_level >= schema.LEVEL_RUN_STATUS
-        self.lifecycle.has_index = group.feature_level >= schema.LEVEL_TASK_INDEX
-        self.lifecycle.has_finished_limit = group.feature_level >= schema.LEVEL_FINISHED_LIMIT
-        if self.lifecycle.has_isolation:
+        self.lifecycle.level = group.feature_level
+        if self.lifecycle.level >= LEVEL_ISOLATION:
             self.ledger.set_limits(STARTS_MAX, RUNNING_MAX)
 
     def definition(self, id_: str) -> bytes:
@@ -168,12 +162,14 @@ class Tasks:
             for on_mark in self.on_mark:
                 on_mark(mark)
         while self._after_commit:
-            self._after_commit.pop()()
+            callback = self._after_commit.pop()
+            callback()
         if not self._rows.changes:
             return
 
         scan_start = self.timers_from
-        if scan_start > TIMERS:  # only on the leader
+        has_leader_scanned = scan_start > TIMERS
+        if has_leader_scanned:
             # A new timer may sort before the start of the leader's scans, which must then move back.
             earlier_timers = [row for row, value in self._rows.changes.items() if value and TIMERS < row < scan_start]
             self.timers_from = min(earlier_timers, default=scan_start)
@@ -183,11 +179,13 @@ class Tasks:
         self._is_announced = False
 
         assigned = self.ledger.assigned
-        events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
+        events = TaskEvents(
+            assigned, self.lifecycle.attempts_to_stop, self.lifecycle.finished_ids, self.ledger.flushed_queues
+        )
         self.ledger.flushed_queues = set()
         self.ledger.assigned = []
-        self.lifecycle.cancelled = []
-        self.lifecycle.ended = []
+        self.lifecycle.attempts_to_stop = []
+        self.lifecycle.finished_ids = []
         for notify in self.on_events:
             notify(events)
 
@@ -196,84 +194,84 @@ class Tasks:
 
         `responds` is True if the client waits for the response on this member.
         """
-        tasks = self.lifecycle
+        lifecycle = self.lifecycle
         command = request.task
         now = group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):
-            return attempts.acknowledge(tasks, group, request.ack.attempts, who)
+            return attempts.acknowledge(lifecycle, group, request.ack.attempts, who)
         if request.HasField("time"):
-            return timers.change_time(tasks, group, request.time)
+            return timers.change_time(lifecycle, group, request.time)
 
         kind = command.WhichOneof("command")
         if kind not in _MEMBER_COMMANDS:
-            if tasks.has_index and group.auth.table.refuse_stale(who) is None:
-                # Replace the id or name in the command by the stored one. `check` refuses a stale identity.
-                resolve(self._rows, group.auth.table, who.user, command)
-            self.check(group, command, who)
+            if lifecycle.level >= LEVEL_TASK_INDEX and group.auth.table.refuse_stale(who) is None:
+                # Replace the id or name in the command by the stored one. `admit` refuses a stale identity.
+                resolve_names(self._rows, group.auth.table, who.user, command)
+            self.admit(group, command, who)
 
         body: bytes | KvError | None = None
         if kind == "submit":
-            body = await submission.submit(tasks, group, command.submit, responds, who.user)
+            body = await submission.submit(lifecycle, group, command.submit, responds, who.user)
         elif kind == "complete" and command.complete.HasField("checkpoint"):
-            body = await appends.apply_append(tasks, group, command.complete, responds)
+            body = await appends.apply_append(lifecycle, group, command.complete, responds)
         elif kind == "complete":
-            body = await attempts.complete(tasks, group, command.complete, responds)
+            body = await attempts.complete(lifecycle, group, command.complete, responds)
         elif kind == "work":
-            if tasks.has_delivery:
+            if lifecycle.level >= LEVEL_DELIVERY:
                 check_consumer(self.ledger, group, command.work)
-            await attempts.work(tasks, group, command.work, who)
+            await attempts.work(lifecycle, group, command.work, who)
         elif kind == "set_subscription":
-            body = await set_subscription(tasks, group, command.set_subscription)
+            body = await set_subscription(lifecycle, group, command.set_subscription)
         elif kind == "delete_subscription":
-            await delete_subscription(tasks, group, command.delete_subscription.name)
+            await delete_subscription(lifecycle, group, command.delete_subscription.name)
         elif kind == "due":
-            timers.fire(tasks, group, command.due)
+            timers.fire(lifecycle, group, command.due)
         elif kind == "mark":
             self.mark = command.mark.id
         elif kind == "cancel":
-            state = cancellation.cancel(tasks, command.cancel, now, who.user)
+            state = cancellation.cancel(lifecycle, command.cancel, now, who.user)
             body = TaskCancelResponse(state=state).SerializeToString()
         elif kind == "retry":
-            body = retries.retry(tasks, command.retry, now, who.user)
+            body = retries.retry(lifecycle, command.retry, now, who.user)
         elif kind == "set_schedule":
-            body = _set_schedule(tasks, command.set_schedule)
+            body = _set_schedule(lifecycle, command.set_schedule)
         elif kind in _SYNC_HANDLERS:
-            body = _SYNC_HANDLERS[kind](tasks, getattr(command, kind), now)
+            body = _SYNC_HANDLERS[kind](lifecycle, getattr(command, kind), now)
         else:
             raise UnknownRequest("unknown task command: upgrade this member")
 
-        tasks.match(now)  # assign waiting tasks to the workers that have capacity
+        lifecycle.assign_waiting(now)
         if isinstance(body, KvError):
             return body
         return AppliedResult(group.latest_revision, body or b"")
 
-    def check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
-        """Check the permissions and the limits for a client's command. Raises KvError."""
+    def admit(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
+        """Raise KvError unless permissions and limits allow a client's command. A quota may shorten its error text."""
         table = group.auth.table
         if table.enabled:
-            rule = refuse_isolated if self.lifecycle.has_isolation else refuse
+            rule = refuse_isolated if self.lifecycle.level >= LEVEL_ISOLATION else refuse
             refused = rule(table, command, who, self._rows, self.ledger)
             if refused is not None:
                 raise refused.fresh()
 
-        if self.lifecycle.has_index:
+        if self.lifecycle.level >= LEVEL_TASK_INDEX:
             user = who.user if table.enabled else ""
             check_room(command, self._rows, self.ledger, group.quotas, user)
-        elif self.lifecycle.has_isolation:
+        elif self.lifecycle.level >= LEVEL_ISOLATION:
             check_room(command, self._rows, self.ledger)
 
         if group.quotas is None:
             return
         if command.HasField("set_schedule"):
             quotas.check_schedule(self.lifecycle, group, command.set_schedule.schedule)
-        level7_quotas.check_command(self.lifecycle, group, command)
-        if self.lifecycle.has_index:
-            subscription_quotas.check_command(self.ledger, group.quotas, command)
+        level7_quotas.enforce(self.lifecycle, group, command)
+        if self.lifecycle.level >= LEVEL_TASK_INDEX:
+            subscription_quotas.enforce(self.ledger, group.quotas, command)
 
 
-def _set_queue(tasks: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
-    row = tasks.ledger.edit_queue(request.name)
+def _set_queue(lifecycle: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
+    row = lifecycle.ledger.edit_queue(request.name)
     if request.HasField("paused"):
         row.paused = request.paused
     if request.HasField("concurrency"):
@@ -283,27 +281,27 @@ def _set_queue(tasks: Lifecycle, request: TaskSetQueueRequest, now: int) -> None
         row.next = now  # the next task may start at once
 
 
-def _set_schedule(tasks: Lifecycle, request: TaskSetScheduleRequest) -> bytes:
+def _set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes:
     """Create or replace a schedule. Returns the encoded response. Raises KvError.
 
     `request.owner` names the app that declares the schedule, which may replace only its own. `request.if_timer` makes
     the request conditional: a schedule's timer number changes with every write, and so serves as its version.
     """
     schedule = request.schedule
-    if request.if_timer and tasks.has_transactions:
-        tasks.schedules.check_unchanged(schedule.name, request.if_timer)
-    if request.owner and tasks.has_transactions:
-        declared = tasks.schedules.get_own(schedule.name, request.owner)
+    if request.if_timer and lifecycle.level >= LEVEL_TRANSACTIONS:
+        lifecycle.schedules.check_unchanged(schedule.name, request.if_timer)
+    if request.owner and lifecycle.level >= LEVEL_TRANSACTIONS:
+        declared = lifecycle.schedules.get_own(schedule.name, request.owner)
         schedule.owner = request.owner
         if declared is not None and declared.paused:
             schedule.paused = True  # an app that restarts does not undo an operator's pause
 
     response = TaskSetScheduleResponse()
     is_unconditional = not request.owner and not request.if_timer
-    if tasks.has_index and is_unconditional:
-        response = _describe_replacement(tasks.schedules.get(schedule.name), schedule)
-    tasks.note_if_empty()
-    tasks.schedules.set(schedule)
+    if lifecycle.level >= LEVEL_TASK_INDEX and is_unconditional:
+        response = _describe_replacement(lifecycle.schedules.get(schedule.name), schedule)
+    lifecycle.mark_indexed_if_empty()
+    lifecycle.schedules.set(schedule)
     return response.SerializeToString()
 
 
@@ -317,10 +315,10 @@ def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSe
     return response
 
 
-def _delete_schedule(tasks: Lifecycle, request: TaskDeleteScheduleRequest, _now: int) -> None:
-    if request.owner and tasks.has_transactions:
-        tasks.schedules.get_own(request.name, request.owner)  # raises unless the app owns the schedule
-    tasks.schedules.delete(request.name)
+def _delete_schedule(lifecycle: Lifecycle, request: TaskDeleteScheduleRequest, _now: int) -> None:
+    if request.owner and lifecycle.level >= LEVEL_TRANSACTIONS:
+        lifecycle.schedules.get_own(request.name, request.owner)  # raises unless the app owns the schedule
+    lifecycle.schedules.delete(request.name)
 
 
 # Handlers of the commands that are quick enough to be synchronous. Their last argument is the entry's time.

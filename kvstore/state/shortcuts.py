@@ -14,7 +14,7 @@ for applying one request in the compiled build. The gain is the saved share of t
     _try_single_key     increments                                30 us   16 us   14 %
     _try_submit         submissions, 20 at a time                 91 us   46 us   20 %
     _try_complete       completions, 20 at a time                 59 us   37 us    9 %
-    _try_complete       steps of 20 workflow runs                 59 us   36 us   11 %
+    _try_complete       steps of 20 workflows                     59 us   36 us   11 %
 
 A shortcut returns None to leave a request to the general path. `responds` says whether a response must be built.
 """
@@ -26,9 +26,9 @@ from kvstore.auth.requests import refuse_op, refuse_put, refuse_txn
 from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.common.transactions import AnyPut
 from kvstore.errors import KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import RESPONSES_TAG, field
 from kvstore.mvcc.entry_cost import SHARE_BYTES
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.store import READ_AHEAD
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
@@ -81,9 +81,9 @@ def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
 def _needs_general_path(group: WriteGroup, run: Run) -> bool:
     # `run.last` is a consumer group's dispatch or acknowledgement that follows the puts.
     # At older levels, the general path removes the fields that the level does not have.
-    if run.last is not None and group.feature_level < schema.LEVEL_TASK_INDEX:
+    if run.last is not None and group.feature_level < LEVEL_TASK_INDEX:
         return True
-    if run.tags and group.feature_level < schema.LEVEL_WRITES:
+    if run.tags and group.feature_level < LEVEL_WRITES:
         return True
     if group.quotas is not None and any(_has_quota(group, key) for key in run.keys):
         return True
@@ -110,7 +110,7 @@ async def try_runs(  # noqa: PLR0912
     tagged_revisions: list[int] = []  # of the puts with an idempotency tag
     position = 0  # of the request in its entry
     budget = group.budget()
-    cold = group.store.engine.cold
+    cold_reads = group.store.engine.cold
     for run in runs:
         author = encode_author(run.member, run.who.user)
         is_ours = (run.member, run.boot) == own
@@ -120,8 +120,8 @@ async def try_runs(  # noqa: PLR0912
             if index % READ_AHEAD == 0:
                 if origins:  # no pause is needed before the entry's first write
                     await budget.pause_if_spent()
-                if cold.is_active():
-                    await cold.warm_for_apply(run.keys[index : index + READ_AHEAD])
+                if cold_reads.is_active():
+                    await cold_reads.warm_for_apply(run.keys[index : index + READ_AHEAD])
                 group.read_ahead(run.keys[index : index + READ_AHEAD])
 
             condition = run.conditions.get(index) if run.conditions else None
@@ -306,9 +306,9 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     if group.quotas is not None:
         if exceeded_limit(lifecycle, group.quotas, new_tasks) is not None:
             return None
-        tasks.check(group, command, who or NOBODY)
+        tasks.admit(group, command, who or NOBODY)
     elif who is not None:
-        tasks.check(group, command, who)
+        tasks.admit(group, command, who)
 
     response: bytes | None = None
     if not isinstance(message, TaskSubmitRequest):
@@ -317,40 +317,40 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
         response = _try_submit(group, lifecycle, new_tasks[0])
     if response is None:
         return None
-    lifecycle.match(group.entry_time)  # assign waiting tasks to the workers that have capacity
+    lifecycle.assign_waiting(group.entry_time)
     return AppliedResult(group.current_revision, response)
 
 
-def _try_submit(group: WriteGroup, tasks: Lifecycle, task: Task) -> bytes | None:
+def _try_submit(group: WriteGroup, lifecycle: Lifecycle, task: Task) -> bytes | None:
     """Create a task that is in no group and has no unique key. Returns the encoded response."""
     if task.then or task.waits_for or task.unique_key:
         return None
     # The general path checks the limit on queues, also for the queue of a failure handler.
-    if task.queue not in tasks.ledger.queues:
+    if task.queue not in lifecycle.ledger.queues:
         return None
-    if tasks.has_index and task.HasField("on_failure"):
+    if lifecycle.level >= LEVEL_TASK_INDEX and task.HasField("on_failure"):
         return None
     # The general path also deals with ids that are taken.
-    if tasks.is_known(task.id):
+    if lifecycle.has_task(task.id):
         return None
-    if tasks.isolates(group) and id_in_queue(tasks.rows, task.queue, task.id) != task.id:
+    if lifecycle.isolates_queues(group) and id_in_queue(lifecycle.rows, task.queue, task.id) != task.id:
         return None
 
-    id_ = tasks.create(task, group.entry_time)
+    id_ = lifecycle.create(task, group.entry_time)
     return field(_IDS_TAG, id_.encode())
 
 
-def _try_complete(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> bytes | None:
+def _try_complete(lifecycle: Lifecycle, request: TaskCompleteRequest, now: int) -> bytes | None:
     """Record a workflow step (a checkpoint), or complete a task. Returns the encoded response."""
     if request.HasField("checkpoint"):
-        attempt, head = appends.find_run(tasks, request)
-        if request.checkpoint.HasField("entry") and appends.is_new(tasks, head, request.checkpoint):
-            return appends.append(tasks, attempt, head, request, now).SerializeToString()
+        attempt, head = appends.find_run(lifecycle, request)
+        if request.checkpoint.HasField("entry") and appends.is_new(lifecycle, head, request.checkpoint):
+            return appends.append(lifecycle, attempt, head, request, now).SerializeToString()
         return None
 
-    if attempts.current_attempt(tasks, request.id, request.token) is None:
+    if attempts.current_attempt(lifecycle, request.id, request.token) is None:
         return None
-    unread_signals = attempts.finish(tasks, request, now)
+    unread_signals = attempts.finish(lifecycle, request, now)
     if not unread_signals:
         return attempts.COMPLETED
     return TaskCompleteResponse(completed=True, unread_signals=unread_signals).SerializeToString()

@@ -237,14 +237,16 @@ async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list
     return path
 
 
-async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost, queue: str = "") -> None:
+async def _check_writes(
+    group: WriteGroup, ops: list[AnyOp], cost: EntryCost, completed_queue: str | None = None
+) -> None:
     """Raise KvError if the state does not allow one of the operations that will run."""
     _check_path(group, ops)
     # All operations of a txn have one type: etcd's, or KeysOp, which adds increments and TTLs.
     may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
     counters = new_values(group, ops) if may_increment else {}
     if group.quotas is not None:
-        await prefix_quotas.check_txn(group, ops, counters, cost.compares, queue)
+        await prefix_quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
 
 
 def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
@@ -279,12 +281,14 @@ async def txn(
     request: AnyTxn,
     responds: bool,
     check: Callable[[bool, list[AnyOp]], None] | None = None,
-    queue: str = "",
+    completed_queue: str | None = None,
 ) -> TxnOutcome:
     """Carry out a txn. If it raises KvError, nothing is changed.
 
     `check` gets the result of the compares and the operations that will run. It raises KvError if the caller cannot do
-    its own part, such as creating tasks or sending signals. `queue` is the queue of the task that the txn completes.
+    its own part, such as creating tasks or sending signals.
+
+    `completed_queue` is the queue of the task that the txn completes.
     """
     check_txn(request, max_ops=None)
     cost = group.begin_metered_request()
@@ -294,7 +298,7 @@ async def txn(
     ops = list(_on_path(request, iter(path)))
     if check is not None:
         check(succeeded, ops)
-    await _check_writes(group, ops, cost, queue)
+    await _check_writes(group, ops, cost, completed_queue)
 
     group.txns += 1
     group.txn_succeeded = succeeded

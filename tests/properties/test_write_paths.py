@@ -210,7 +210,7 @@ async def test_keys_txn_of_a_task_is_ignored_below_feature_level_4(tmp_path):
     assert isinstance(txn_of(request), KeysTxnRequest)
     await state.apply(request)
     assert state.store.get_latest(b"a") is None
-    assert state.applier.tasks.lifecycle.is_known("t")
+    assert state.applier.tasks.lifecycle.has_task("t")
     state.close()
 
 

@@ -13,7 +13,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.cluster_time import time_offset
-from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
+from kvstore.state.tasks.ledger.assignment import DELIVERIES, RUNNING_TASKS, Ledger
 from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.tables.groups import GROUPS, Groups
@@ -43,7 +43,7 @@ _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
 _LISTED: Final = {
     TaskState.WAITING: DELIVERIES,
     TaskState.DELAYED: DELIVERIES,
-    TaskState.RUNNING: HELD,
+    TaskState.RUNNING: RUNNING_TASKS,
     TaskState.BLOCKED: GROUPS,
     TaskState.FAILED: UNSUCCESSFUL,
     TaskState.CANCELLED: UNSUCCESSFUL,
@@ -154,16 +154,16 @@ def read_unsuccessful_end(rows: TaskRows, id_: str) -> TaskEnd | None:
 
 
 def is_dead_letter(rows: TaskRows, id_: str) -> bool:
-    end = read_unsuccessful_end(rows, id_)
-    return end is not None and end.state == TaskState.FAILED
+    outcome = read_unsuccessful_end(rows, id_)
+    return outcome is not None and outcome.state == TaskState.FAILED
 
 
 def is_needed_by_group(rows: TaskRows, task: Task) -> bool:
     """Whether the task belongs to a group whose final task may still read its result."""
     if not task.then:
         return False
-    end = read_end(rows, task.then)
-    if end is not None and end.state == TaskState.DONE:
+    outcome = read_end(rows, task.then)
+    if outcome is not None and outcome.state == TaskState.DONE:
         return False
     return rows.get(TASKS + task.then.encode()) is not None
 
@@ -223,33 +223,33 @@ def _status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatus:
 
 
 def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatus:
-    end = read_end(rows, id_)
+    outcome = read_end(rows, id_)
 
     def unix_ms(time: int) -> int:
         # 0 and NEVER both mean that there is no such time.
         return 0 if time in (0, NEVER) else (time - offset) // MILLISECOND
 
     submitted_ms = unix_ms(task.submitted)
-    if end is not None:
-        if end.listing and not submitted_ms:  # a dead-lettered message is listed by the time of its failure
-            submitted_ms = unix_ms(end.time)
+    if outcome is not None:
+        if outcome.listing and not submitted_ms:  # a dead-lettered message is listed by the time of its failure
+            submitted_ms = unix_ms(outcome.time)
         return TaskStatus(
             task=task,
-            state=end.state,
-            attempt=end.attempt,
-            worker=end.worker,
-            error=end.error,
-            result=end.result,
-            unread_signals=end.unread_signals,
-            time_ms=unix_ms(end.time),
+            state=outcome.state,
+            attempt=outcome.attempt,
+            worker=outcome.worker,
+            error=outcome.error,
+            result=outcome.result,
+            unread_signals=outcome.unread_signals,
+            time_ms=unix_ms(outcome.time),
             submitted_ms=submitted_ms,
-            started_ms=unix_ms(end.started),
-            is_pruned=end.is_pruned,
+            started_ms=unix_ms(outcome.started),
+            is_pruned=outcome.is_pruned,
         )
 
     delivery = Ledger.read(rows, id_)
     if delivery is None:
-        left = Groups(rows).left(id_)
+        left = Groups(rows).pending_count(id_)
         assert left is not None, f"task {id_} has neither a delivery nor an end"
         progress = f"{task.waits_for - left}/{task.waits_for}"
         return TaskStatus(task=task, state=TaskState.BLOCKED, progress=progress, submitted_ms=submitted_ms)

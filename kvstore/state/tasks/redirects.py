@@ -46,32 +46,32 @@ def _owner(rows: TaskRows, value: bytes) -> str:
     return ""
 
 
-def add(tasks: Lifecycle, skipped: Sequence[Task], now: int) -> None:
+def add(lifecycle: Lifecycle, skipped: Sequence[Task], now: int) -> None:
     """Redirect the generated ids of skipped tasks to the owners of their unique keys."""
     for task in skipped:
-        owner = tasks.unique_key_owner(task)
+        owner = lifecycle.unique_key_owner(task)
         if not owner or not GENERATED_ID.fullmatch(task.id):
             continue
         row = REDIRECTS + task.id.encode()
-        if tasks.is_known(task.id) or tasks.rows.get(row) is not None:
+        if lifecycle.has_task(task.id) or lifecycle.rows.get(row) is not None:
             continue
 
-        submitted = read_options(tasks.rows, owner.decode()).submitted
+        submitted = read_options(lifecycle.rows, owner.decode()).submitted
         value = b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted)
-        tasks.rows.put(row, value)
-        _count(tasks, row, value, sign=1)
-        tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
+        lifecycle.rows.put(row, value)
+        _count(lifecycle, row, value, sign=1)
+        lifecycle.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
 
 
-def expire(tasks: Lifecycle, id_: str, now: int) -> None:
+def expire(lifecycle: Lifecycle, id_: str, now: int) -> None:
     """Delete a redirect if its task is gone, or else check again later."""
     row = REDIRECTS + id_.encode()
-    value = tasks.rows.get(row) or b""
-    if _owner(tasks.rows, value):
-        tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, id_)
+    value = lifecycle.rows.get(row) or b""
+    if _owner(lifecycle.rows, value):
+        lifecycle.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, id_)
     else:
-        tasks.rows.put(row, None)
-        _count(tasks, row, value, sign=-1)
+        lifecycle.rows.put(row, None)
+        _count(lifecycle, row, value, sign=-1)
 
 
 def queue_in(value: bytes) -> str:
@@ -79,11 +79,11 @@ def queue_in(value: bytes) -> str:
     return value.decode().partition("\0")[0]
 
 
-def _count(tasks: Lifecycle, row: bytes, value: bytes, sign: int) -> None:
+def _count(lifecycle: Lifecycle, row: bytes, value: bytes, sign: int) -> None:
     """Add a redirect's size to the totals and to its queue's usage, or with a `sign` of -1 subtract it."""
     queue = queue_in(value)
     size = sign * len(row + value)
-    finished.count_row(tasks.ledger, row, queue, size)  # a redirect is no backlog, since it adds no work
-    tasks.ledger.totals.bytes += size
-    tasks.ledger.usage.add(queue, size)
-    tasks.ledger.write_totals()
+    finished.count_row(lifecycle.ledger, row, queue, size)  # a redirect is no backlog, since it adds no work
+    lifecycle.ledger.totals.bytes += size
+    lifecycle.ledger.usage.add(queue, size)
+    lifecycle.ledger.write_totals()

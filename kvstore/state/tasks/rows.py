@@ -42,6 +42,10 @@ class TaskRows:
         self.committed_rows = None
         self._cached = {}
 
+    def charge_work(self, size: int) -> None:
+        """Count other work as if it had read `size` bytes of large values, so that the same limits bound it."""
+        self.large_bytes += size
+
     def get(self, row: bytes) -> bytes | None:
         if row in self.changes:
             return self.changes[row]

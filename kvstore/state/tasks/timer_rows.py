@@ -12,7 +12,7 @@ TIMERS: Final = b"t"  # the prefix of these rows
 DELIVERY: Final = b"d"  # a delayed task becomes ready
 CLEAR: Final = b"c"  # the next batch of a subscription's old messages is removed, after a seek or deletion
 DELETE: Final = b"f"  # a finished task is deleted
-LATE: Final = b"l"  # the start timeout of a task expires
+START_TIMEOUT: Final = b"l"  # the start timeout of a task expires
 DEADLINE: Final = b"x"  # the deadline of a task passes
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
@@ -21,6 +21,7 @@ GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, 
 JOURNAL: Final = b"j"  # the next entries of a deleted workflow run's journal are deleted
 
 STEP_BYTES: Final = 2048  # bytes charged against timers.DUE_BYTES_MAX for each task that a timer handles
+NO_TIMER: Final = 0  # in place of a timer's number; the numbers begin at 1
 
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000

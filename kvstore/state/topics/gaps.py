@@ -8,6 +8,9 @@ reports the gap.
 An offset (a Place) is a revision and a position within it (`sub`). A subscription's `checked` is the stretch of history
 that the last check has covered: from the offset `after` up to, but not including, `before_revision`. `gap` is its
 latest gap, and `gaps` counts them.
+
+For example, a consumer group has read up to revision 100, and the leader must prune everything before 500. If no change
+in between is for that group, its offset just moves to the end of 499. Otherwise the group also gets a gap.
 """
 
 from typing import Final
@@ -18,6 +21,7 @@ from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.commands.cancellation import cancel
+from kvstore.state.tasks.ledger.deliveries import is_running
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.tables.consumer_groups import message_offset, next_revision
 
@@ -62,27 +66,31 @@ def has_open_gap(subscription: Subscription, offset: Place) -> bool:
     return next_revision(offset) <= subscription.gap.last_revision
 
 
-def apply_checks(tasks: Lifecycle, command: TasksChecked, now: int) -> None:
+def apply_checks(lifecycle: Lifecycle, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
     for check in command.checks:
-        subscription = tasks.ledger.subscriptions.get(check.queue)
-        if subscription is None or (subscription.id, subscription.gaps) != (check.id, check.gaps):
+        subscription = lifecycle.ledger.subscriptions.get(check.queue)
+        if subscription is None:
             continue
-        if tasks.ledger.edit_queue(check.queue).clearing:
+        is_outdated = subscription.id != check.id or subscription.gaps != check.gaps
+        if is_outdated:
             continue
+        stored_queue = lifecycle.ledger.edit_queue(check.queue)
+        if stored_queue.clearing:
+            continue  # the queue's messages are being removed after a seek
         if check.HasField("checked"):
-            _advance(tasks, subscription, check, now)
+            _store_check(lifecycle, subscription, check, now)
         # Cancel the queued messages whose changes are about to be pruned.
         for id_ in check.pruned:
-            delivery = tasks.ledger.find(id_)
+            delivery = lifecycle.ledger.find(id_)
             if delivery is not None and delivery.queue == check.queue:
-                cancel(tasks, TaskCancelRequest(id=id_), now)
+                cancel(lifecycle, TaskCancelRequest(id=id_), now)
 
 
-def _advance(tasks: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
+def _store_check(lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
     """Store the result of a check, and move a consumer group past the changes that it covers."""
-    after = check.checked.after
-    if subscription.is_ordered and not has_open_gap(subscription, after):
+    check_start = check.checked.after
+    if subscription.is_ordered and not has_open_gap(subscription, check_start):
         subscription.ClearField("gap")
     subscription.checked.CopyFrom(check.checked)
 
@@ -90,25 +98,29 @@ def _advance(tasks: Lifecycle, subscription: Subscription, check: SubscriptionCh
         # A deferred key has an offset of its own, which lags behind that of the group.
         deferred_offsets = [key.place for key in subscription.deferred]
         for offset in [subscription.place, *deferred_offsets]:
-            if row_after(after) <= row_after(offset):
+            is_covered_by_check = row_after(check_start) <= row_after(offset)
+            if is_covered_by_check:
                 _move_past(offset, check.checked.before_revision - 1)
             else:
                 # The check began after this offset, so skip only what is lost. Without a gap, that revision is 0.
                 _move_past(offset, check.gap.last_revision)
 
     if check.HasField("gap"):
-        _record_gap(tasks, subscription, check, now)
+        _record_gap(lifecycle, subscription, check, now)
 
 
-def _record_gap(tasks: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
+def _record_gap(lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
     """Store a new gap. It includes the previous one, unless that has been reported."""
     gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
     if subscription.HasField("gap"):
-        is_unreported = subscription.is_ordered or _withdraw_report(tasks, check.queue, subscription.gap.task, now)
+        if subscription.is_ordered:
+            is_unreported = True  # the caller has cleared the previous gap if the subscriber has moved past it
+        else:
+            is_unreported = _withdraw_report(lifecycle, check.queue, subscription.gap.task, now)
         if is_unreported:
             gap.first_revision = min(gap.first_revision, subscription.gap.first_revision)
     if not subscription.is_ordered:
-        gap.task = _create_report(tasks, subscription, check.queue, gap, now)
+        gap.task = _create_report(lifecycle, subscription, check.queue, gap, now)
 
     subscription.gap.CopyFrom(gap)
     subscription.gaps += 1
@@ -121,26 +133,26 @@ def _move_past(offset: Place, revision: int) -> None:
         offset.sub = END_OF_REVISION
 
 
-def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:
-    """Cancel the previous gap report if no consumer has it yet, so that the new report can include its gap."""
-    delivery = tasks.ledger.find(id_)
-    if delivery is None or delivery.holder or delivery.queue != queue:
+def _withdraw_report(lifecycle: Lifecycle, queue: str, id_: str, now: int) -> bool:
+    """Cancel the previous gap report if no consumer has it yet, and return whether it was cancelled."""
+    delivery = lifecycle.ledger.find(id_)
+    if delivery is None or is_running(delivery) or delivery.queue != queue:
         return False
-    cancel(tasks, TaskCancelRequest(id=id_), now)
+    cancel(lifecycle, TaskCancelRequest(id=id_), now)
     return True
 
 
-def _create_report(tasks: Lifecycle, subscription: Subscription, queue: str, gap: Gap, now: int) -> str:
+def _create_report(lifecycle: Lifecycle, subscription: Subscription, queue: str, gap: Gap, now: int) -> str:
     """Create the task that tells a consumer group that unread messages were pruned.
 
     Its payload is the subscribed key, because a consumer's permissions are checked on that key.
     """
     id_ = f"{subscription.name}/{subscription.id}/gap{subscription.gaps}/{gap.last_revision}.{GAP_SUB}"
     task = Task(
-        id=id_in_queue(tasks.rows, queue, id_),
+        id=id_in_queue(lifecycle.rows, queue, id_),
         queue=queue,
         name=f"gap {gap.first_revision} {gap.last_revision}",
         payload=subscription.key,
         priority=_GAP_PRIORITY,
     )
-    return tasks.create_all([task], now)[0]
+    return lifecycle.create_all([task], now)[0]

@@ -36,11 +36,11 @@ def _offset_in(kv: KeyValue) -> Place | None:
     return Place(revision=revision, sub=sub)
 
 
-def offset_of(reader: Reader, source: Subscription) -> Place:
+def offset_of(reader: Reader, subscription: Subscription) -> Place:
     """Return the offset up to which changes were processed (ordered) or enqueued (group). Revision 0 is the start."""
-    if not source.is_ordered:
-        return source.place
-    offset = stored_offset(reader, source.name)
+    if not subscription.is_ordered:
+        return subscription.place
+    offset = stored_offset(reader, subscription.name)
     return Place(sub=END_OF_REVISION) if offset is None else offset
 
 

@@ -13,9 +13,9 @@ from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription
 
 
-def pattern_of(source: Subscription) -> re.Pattern[str] | None:
+def pattern_of(subscription: Subscription) -> re.Pattern[str] | None:
     """Return the pattern for the names of the subscribed topics, or None if the subscription reads plain keys."""
-    return re.compile(translate(source.pattern)) if source.pattern else None
+    return re.compile(translate(subscription.pattern)) if subscription.pattern else None
 
 
 def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
@@ -45,13 +45,13 @@ def is_reclaimed(records: Records, row: bytes, event: bytes) -> bool:
     return is_reclaim(origin.user, origin.request_id)
 
 
-def may_read(source: Subscription, prefix: bytes) -> bool:
+def may_read(subscription: Subscription, prefix: bytes) -> bool:
     """Whether a subscription may want changes under a prefix of topics."""
-    low, high = range_bounds(source.key, source.range_end)
+    low, high = range_bounds(subscription.key, subscription.range_end)
     if schema.after(prefix) <= low:
         return False
     if high is not None and high <= prefix:
         return False
     if not topic_prefix(prefix):
         return True  # the prefix may cover several topics
-    return is_wanted(pattern_of(source), prefix)
+    return is_wanted(pattern_of(subscription), prefix)

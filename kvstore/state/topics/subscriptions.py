@@ -1,9 +1,9 @@
 """The commands that create, change, seek and delete consumer groups and ordered subscriptions.
 
-Each subscription has a task queue, and its definition is stored as that queue's `source`.
-A consumer group has its offset in `source.place`. An ordered subscription has it in a key, which the subscriber
-advances with ordinary transactions. Changing an ordered subscription deletes the lock key of its active subscriber,
-which can then commit nothing until it has read the subscription again.
+Each subscription has a task queue, with which its definition is stored. A consumer group has its offset in that
+definition, as `place`. An ordered subscription has its offset in a key, which the subscriber advances with ordinary
+transactions. Changing an ordered subscription deletes the lock key of its active subscriber, which can then commit
+nothing until it has read the subscription again.
 
 A request with `keep` comes from a consumer or subscriber that connects. It creates a missing subscription, but does not
 replace the settings of an existing one. A request without `keep` changes the subscription or seeks it.
@@ -14,6 +14,7 @@ from typing import Final
 from kvstore.common.offsets import END_OF_REVISION, attempts_key, encode_offset, lock_prefix, offset_key
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import (
@@ -58,39 +59,44 @@ _EMPTY_RESPONSE: Final = b""
 _NO_LEASE: Final = 0
 
 
-async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSetSubscriptionRequest) -> bytes:
+async def set_subscription(lifecycle: Lifecycle, write_group: WriteGroup, request: TaskSetSubscriptionRequest) -> bytes:
     """Create, change or seek a subscription. Returns the encoded response. Raises KvError."""
-    if not tasks.has_delivery:  # below that feature level, only consumer groups have definitions
-        consumer_groups.replace_subscription(tasks.ledger, request, group.current_revision)
+    if lifecycle.level < LEVEL_DELIVERY:  # below that feature level, only consumer groups have definitions
+        consumer_groups.replace_subscription(lifecycle.ledger, request, write_group.current_revision)
         return _EMPTY_RESPONSE
 
     requested = request.subscription
-    existing = tasks.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + requested.name)
-    has_offset_key = stored_offset(group, requested.name) is not None
+    existing = lifecycle.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + requested.name)
+    has_offset_key = stored_offset(write_group, requested.name) is not None
     # Older clients create an ordered subscription just by writing its offset key, without a definition.
     is_ordered = requested.is_ordered or has_offset_key
     if existing is not None:  # a subscription never changes its kind
         is_ordered = existing.is_ordered
 
     if requested.is_ordered and not is_ordered:
-        if request.keep and has_offset_key:
+        if _is_connecting(request) and has_offset_key:
             # Earlier releases let a consumer group and an ordered subscription share a name. Succeed without
             # registering the ordered one.
             return _EMPTY_RESPONSE
         raise IS_GROUP.fresh()
-    is_from_consumer = request.keep and not requested.is_ordered
+    is_from_consumer = _is_connecting(request) and not requested.is_ordered
     if is_ordered and is_from_consumer:
         raise IS_ORDERED.fresh()
 
     if _is_repeat(request, existing):
         return _EMPTY_RESPONSE  # seeking a second time would repeat or skip messages
     if existing is None and not requested.key:  # no definition can be created without the keys to subscribe to
-        await _seek_unregistered(group, request, has_offset_key)
+        await _seek_unregistered(write_group, request, has_offset_key)
         return _EMPTY_RESPONSE
     if is_ordered:
-        return await _set_ordered(tasks, group, request, existing, has_offset_key)
-    _set_group(tasks, group, request, existing)
+        return await _set_ordered(lifecycle, write_group, request, existing, has_offset_key)
+    _set_consumer_group(lifecycle, write_group, request, existing)
     return _EMPTY_RESPONSE
+
+
+def _is_connecting(request: TaskSetSubscriptionRequest) -> bool:
+    """Whether the request comes from a consumer or subscriber that connects, and so must keep existing settings."""
+    return request.keep
 
 
 def _is_repeat(request: TaskSetSubscriptionRequest, existing: Subscription | None) -> bool:
@@ -99,170 +105,181 @@ def _is_repeat(request: TaskSetSubscriptionRequest, existing: Subscription | Non
     return existing.set_by == request.request_id
 
 
-def _set_group(
-    tasks: Lifecycle, group: WriteGroup, request: TaskSetSubscriptionRequest, existing: Subscription | None
+def _set_consumer_group(
+    lifecycle: Lifecycle, write_group: WriteGroup, request: TaskSetSubscriptionRequest, existing: Subscription | None
 ) -> None:
     """Store a consumer group. A seek also removes the messages that it has queued."""
-    source = updated(existing, request.subscription)
-    if existing is not None and request.keep:
-        _check_keys(source, existing)
+    subscription = updated(existing, request.subscription)
+    if existing is not None and _is_connecting(request):
+        _require_same_keys(subscription, existing)
     elif existing is None or has_start(request):
-        source.place.CopyFrom(start_of(request, group.current_revision))
-        _store(tasks.ledger, source, request, is_seek=True)
+        subscription.place.CopyFrom(start_of(request, write_group.current_revision))
+        _store_definition(lifecycle.ledger, subscription, request, is_seek=True)
         if existing is not None:
-            begin_clearing(tasks, SUBSCRIPTION_QUEUE + source.name, group.entry_time)
-    elif source != existing:
-        _store(tasks.ledger, source, request, is_seek=False)
+            begin_clearing(lifecycle, SUBSCRIPTION_QUEUE + subscription.name, write_group.entry_time)
+    elif subscription != existing:
+        _store_definition(lifecycle.ledger, subscription, request, is_seek=False)
 
 
 async def _set_ordered(
-    tasks: Lifecycle,
-    group: WriteGroup,
+    lifecycle: Lifecycle,
+    write_group: WriteGroup,
     request: TaskSetSubscriptionRequest,
     existing: Subscription | None,
     has_offset_key: bool,
 ) -> bytes:
     """Store an ordered subscription and its offset, and fence off its subscriber if either has changed."""
     is_new = existing is None and not has_offset_key
-    if is_new and tasks.has_transactions:
-        prefix_quotas.check_new_offset(group, request.subscription.name)
+    if is_new and lifecycle.level >= LEVEL_TRANSACTIONS:
+        prefix_quotas.check_new_offset(write_group, request.subscription.name)
 
-    source = updated(existing, request.subscription)
-    source.is_ordered = True
-    source.kind = Change.ANY
-    if existing is not None and request.keep:
-        _check_keys(source, existing)
-        source.MergeFrom(consumer_groups.options_of(existing))  # a subscriber may only add options that are not set
+    subscription = updated(existing, request.subscription)
+    subscription.is_ordered = True
+    subscription.kind = Change.ANY
+    if existing is not None and _is_connecting(request):
+        _require_same_keys(subscription, existing)
+        # A subscriber may only add options that are not set.
+        subscription.MergeFrom(consumer_groups.options_of(existing))
 
-    if not request.keep:
-        is_seek = has_start(request) or is_new
-    elif has_start(request) and not has_offset_key:
-        # A subscriber that connects (`keep`) sets the start only if there is no offset and no other subscriber.
-        is_seek = not await subscribers(group, source.name)
+    if _is_connecting(request):
+        is_seek = await _may_subscriber_choose_start(write_group, request, subscription.name, has_offset_key)
     else:
-        is_seek = False
+        is_seek = has_start(request) or is_new
 
     if is_seek:
-        _put_offset(group, request)
-    is_changed = existing is not None and source != existing
+        _put_offset(write_group, request)
+    is_changed = existing is not None and subscription != existing
     if is_changed or is_seek:
-        _store(tasks.ledger, source, request, is_seek=is_seek)
-        await _fence_subscribers(group, source.name, count=1)
+        _store_definition(lifecycle.ledger, subscription, request, is_seek=is_seek)
+        await _fence_subscribers(write_group, subscription.name, count=1)
     elif existing is None:
-        _store(tasks.ledger, source, request, is_seek=False)
-    return TaskSetSubscriptionResponse(subscription=source).SerializeToString()
+        _store_definition(lifecycle.ledger, subscription, request, is_seek=False)
+    return TaskSetSubscriptionResponse(subscription=subscription).SerializeToString()
 
 
-async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset_key: bool) -> None:
+async def _may_subscriber_choose_start(
+    write_group: WriteGroup, request: TaskSetSubscriptionRequest, name: str, has_offset_key: bool
+) -> bool:
+    """The start that a connecting subscriber asks for counts only if there is no offset and no other subscriber."""
+    if not has_start(request) or has_offset_key:
+        return False
+    return not await subscribers(write_group, name)
+
+
+async def _seek_unregistered(
+    write_group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset_key: bool
+) -> None:
     """Seek a subscription that has an offset but no definition. Options are refused, as its key range is unknown."""
-    is_seek = has_start(request) and not request.keep
+    is_seek = has_start(request) and not _is_connecting(request)
     if not is_seek or not has_offset_key:
         raise NO_KEYS.fresh()
     sets_options = consumer_groups.options_of(request.subscription).ByteSize() > 0
     if sets_options:
         raise NO_KEYS.fresh()
-    _put_offset(group, request)
-    await _fence_subscribers(group, request.subscription.name, count=1)
+    _put_offset(write_group, request)
+    await _fence_subscribers(write_group, request.subscription.name, count=1)
 
 
-def _check_keys(source: Subscription, existing: Subscription) -> None:
-    if keys_of(source) != keys_of(existing):
+def _require_same_keys(subscription: Subscription, existing: Subscription) -> None:
+    if keys_of(subscription) != keys_of(existing):
         raise OTHER_KEYS.fresh()
 
 
-def _store(ledger: Ledger, source: Subscription, request: TaskSetSubscriptionRequest, *, is_seek: bool) -> None:
+def _store_definition(
+    ledger: Ledger, subscription: Subscription, request: TaskSetSubscriptionRequest, *, is_seek: bool
+) -> None:
     """Store a definition under a new id, so that requests that were made for the old one are refused.
 
     A seek also discards what was recorded relative to the old offset.
     """
     if is_seek:
         for field in ("missed_revision", "deferred", "checked", "gap"):
-            source.ClearField(field)
-    source.id = ledger.next_number()
+            subscription.ClearField(field)
+    subscription.id = ledger.next_number()
     if request.request_id:
-        source.set_by = request.request_id
-    ledger.set_subscription(SUBSCRIPTION_QUEUE + source.name, source)
+        subscription.set_by = request.request_id
+    ledger.set_subscription(SUBSCRIPTION_QUEUE + subscription.name, subscription)
 
 
-def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
+def _put_offset(write_group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
     """Move an ordered subscription to the requested start, and reset its count of failed attempts."""
     name = request.subscription.name
-    start = start_of(request, group.current_revision)
+    start = start_of(request, write_group.current_revision)
     key = offset_key(name)
-    group.put(key, encode_offset((start.revision, END_OF_REVISION)), _NO_LEASE, group.get_latest(key))
-    _delete_key(group, attempts_key(name))
+    write_group.put(key, encode_offset((start.revision, END_OF_REVISION)), _NO_LEASE, write_group.get_latest(key))
+    _delete_key(write_group, attempts_key(name))
 
 
-async def _fence_subscribers(group: WriteGroup, name: str, count: int | None) -> None:
+async def _fence_subscribers(write_group: WriteGroup, name: str, count: int | None) -> None:
     """Fence off the first `count` subscribers (all if None) by deleting their lock keys. Older clients stop too.
 
     The first subscriber is the active one, and the others are on standby.
     """
-    locks = await subscribers(group, name)
+    locks = await subscribers(write_group, name)
     for kv in locks[:count]:
-        _delete_key(group, kv.key)
+        _delete_key(write_group, kv.key)
 
 
-def _delete_key(group: WriteGroup, key: bytes) -> None:
-    kv = group.get_latest(key)
+def _delete_key(write_group: WriteGroup, key: bytes) -> None:
+    kv = write_group.get_latest(key)
     if kv is not None:
-        group.delete(key, kv)
+        write_group.delete(key, kv)
 
 
-async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) -> None:
+async def delete_subscription(lifecycle: Lifecycle, write_group: WriteGroup, name: str) -> None:
     """Delete a subscription. The member that serves the request then discards the dead letters. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + name
-    ledger = tasks.ledger
+    ledger = lifecycle.ledger
     existing = ledger.subscriptions.get(queue)
     if existing is None:
-        if not tasks.has_delivery or stored_offset(group, name) is None:
+        if lifecycle.level < LEVEL_DELIVERY or stored_offset(write_group, name) is None:
             raise NO_SUBSCRIPTION.fresh()
-        await _delete_ordered_keys(group, name)
+        await _delete_ordered_keys(write_group, name)
         return
 
-    if existing.is_ordered and tasks.has_delivery:
-        await _delete_ordered_keys(group, name)
+    if existing.is_ordered and lifecycle.level >= LEVEL_DELIVERY:
+        await _delete_ordered_keys(write_group, name)
     ledger.set_subscription(queue, None)
-    if tasks.has_delivery:
-        begin_clearing(tasks, queue, group.entry_time)
+    if lifecycle.level >= LEVEL_DELIVERY:
+        begin_clearing(lifecycle, queue, write_group.entry_time)
 
 
-async def _delete_ordered_keys(group: WriteGroup, name: str) -> None:
-    _delete_key(group, offset_key(name))
-    _delete_key(group, attempts_key(name))
+async def _delete_ordered_keys(write_group: WriteGroup, name: str) -> None:
+    _delete_key(write_group, offset_key(name))
+    _delete_key(write_group, attempts_key(name))
     # Fence off the standby subscribers too, or one of them would take over and start from the first change.
-    await _fence_subscribers(group, name, count=None)
+    await _fence_subscribers(write_group, name, count=None)
 
 
-def add_dead_letter(tasks: Lifecycle, request: TaskAddDeadLetterRequest, now: int) -> None:
+def add_dead_letter(lifecycle: Lifecycle, request: TaskAddDeadLetterRequest, now: int) -> None:
     """Create a dead letter for a change of an ordered subscription. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + request.name
-    source = tasks.ledger.subscriptions.get(queue)
-    if source is None or not source.is_ordered or source.id != request.id:
+    subscription = lifecycle.ledger.subscriptions.get(queue)
+    if subscription is None or not subscription.is_ordered or subscription.id != request.id:
         raise CHANGED.fresh()
 
-    task = consumer_groups.message_template(source)
+    task = consumer_groups.message_template(subscription)
     # The id contains the change's offset, so a repeated request finds its dead letter.
-    task.id = id_in_queue(tasks.rows, queue, f"{task.id}{request.place.revision}.{request.place.sub}")
-    if tasks.is_known(task.id):
+    task.id = id_in_queue(lifecycle.rows, queue, f"{task.id}{request.place.revision}.{request.place.sub}")
+    if lifecycle.has_task(task.id):
         return
 
     task.payload = request.key
     definition = task.SerializeToString()
-    tasks.rows.put_large(TASKS + task.id.encode(), definition)
-    tasks.ledger.totals.bytes += len(definition) + TASK_BYTES
+    lifecycle.rows.put_large(TASKS + task.id.encode(), definition)
+    lifecycle.ledger.totals.bytes += len(definition) + TASK_BYTES
     delivery = new_delivery(task)
     delivery.attempt = request.attempts
-    tasks.end(delivery, FAILED, now, error=request.error)
+    lifecycle.finish(delivery, FAILED, now, error=request.error)
 
 
-def check_consumer(ledger: Ledger, group: WriteGroup, request: TaskWorkRequest) -> None:
+def check_consumer(ledger: Ledger, write_group: WriteGroup, request: TaskWorkRequest) -> None:
     """Raise KvError if a worker joins the queue of an ordered subscription without being one of its subscribers."""
     for queue in request.queues:
-        source = ledger.subscriptions.get(queue)
-        if source is None or not source.is_ordered:
+        subscription = ledger.subscriptions.get(queue)
+        if subscription is None or not subscription.is_ordered:
             continue
         # A worker's id is its lease, and a subscriber's lock key ends with its lease in hex.
-        lock_key = b"%b%x" % (lock_prefix(source.name), request.worker)
-        if group.get_latest(lock_key) is None:
+        lock_key = b"%b%x" % (lock_prefix(subscription.name), request.worker)
+        if write_group.get_latest(lock_key) is None:
             raise IS_ORDERED.fresh()

@@ -44,7 +44,7 @@ def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
     return id_ if queue_of(rows, id_) in (None, queue) else qualified_id
 
 
-def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
+def qualify_taken_ids(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
     """Replace the ids of a request's tasks by `id_in_queue`, including the references in `then` and in signals."""
     tasks = request.tasks[:]
     if not tasks:
@@ -81,8 +81,8 @@ def id_to_read(store: MvccStore, who: Identity, id_: str, must_be_unique: bool =
     return id_to_change(TaskRows(store), store.auth, who.user, id_, must_be_unique)
 
 
-def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -> None:
-    """Replace the id or the name in a command by the stored one. Raises KvError."""
+def resolve_names(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -> None:
+    """Replace the id or the name in a command by the stored one, and set a schedule's creator. Raises KvError."""
     kind = command.WhichOneof("command")
     if kind in ("cancel", "retry"):
         request = getattr(command, kind)
@@ -108,7 +108,10 @@ def _schedule_to_delete(rows: TaskRows, table: AuthTable, user: str, name: str, 
         owned = {queue: stored for queue, stored in matches.items() if _schedule_or_empty(rows, stored).owner == owner}
         if owned:
             return _single_match("schedule", name, owned)
-    return _single_match("schedule", name, _changeable(table, user, matches) or matches)
+    changeable = _changeable(table, user, matches)
+    if changeable:
+        return _single_match("schedule", name, changeable)
+    return _single_match("schedule", name, matches)
 
 
 def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, queue: str) -> str:
@@ -123,7 +126,8 @@ def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, que
         # Root may change every schedule, but must not move one out of its creator's reach.
         for old_queue, stored in list(movable.items()):
             creator = _schedule_or_empty(rows, stored).creator
-            if _may_change(table, creator, old_queue) and not _may_change(table, creator, queue):
+            locks_creator_out = _may_change(table, creator, old_queue) and not _may_change(table, creator, queue)
+            if locks_creator_out:
                 del movable[old_queue]
 
     if queue in matches:
@@ -144,19 +148,21 @@ def _schedule_or_empty(rows: TaskRows, stored: str) -> TaskSchedule:
 def _matching_tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> Matches:
     """Return the tasks that the user can mean by an id: the one stored under it, and those with a qualified form."""
     matches = _exact_match(table, user, id_, partial(queue_of, rows))
-    # `holders` are the queues that have had the plain id. There are none unless a task has a qualified form of it.
-    prefix, holders = read_aliases(rows, id_)
-    if not holders:
-        return matches
+    prefix, plain_id_queues = read_aliases(rows, id_)
+    if not plain_id_queues:
+        return matches  # the queues that have had a plain id are recorded only while it has qualified forms
 
-    # All matches are listed only to report an ambiguous id, never to select another task.
-    lists_all = must_be_unique and bool(matches)
-    # If another of the user's queues has had the plain id, a program may still mean that task, even if it has been
-    # deleted. The id must not lead to a different task then.
-    own_holders = {queue for queue in holders if queue == FURTHER_QUEUES or _may_use(table, user, queue)}
-    for queue in _queues_under(rows, table, user, prefix, MATCHES_MAX):
-        other_holders = own_holders - {queue}
-        if lists_all or not other_holders:
+    # Suppose that queue `a` has had the plain id `x`, and that queue `b` has a qualified `x`. A user who may use only
+    # `b` must mean the task in `b`. A user of both queues may mean the task in `a`, even after it has been deleted, so
+    # for that user `x` never selects the task in `b`. That task is then listed only to report the id as ambiguous.
+    reports_ambiguity = must_be_unique and bool(matches)
+    # FURTHER_QUEUES stands for queues that were too many to record, any of which may be the user's.
+    usable_plain_queues = {
+        queue for queue in plain_id_queues if queue == FURTHER_QUEUES or _may_use(table, user, queue)
+    }
+    for queue in _usable_queues_under(rows, table, user, prefix, MATCHES_MAX):
+        may_mean_other_task = bool(usable_plain_queues - {queue})
+        if reports_ambiguity or not may_mean_other_task:
             matches[queue] = qualified(queue, id_)
     return matches
 
@@ -170,14 +176,17 @@ def _matching_schedules(rows: TaskRows, table: AuthTable, user: str, name: str) 
     prefix = SCHEDULES + stored_name(plain_name, queue="").encode()
     # A qualified name means one particular queue, which need not be among the first MATCHES_MAX.
     count = MATCHES_MAX if name == plain_name else SCHEDULES_MAX
-    for queue in _queues_under(rows, table, user, prefix, count):
+    for queue in _usable_queues_under(rows, table, user, prefix, count):
         if name in (plain_name, qualified(queue, plain_name)):
             matches[queue] = stored_name(plain_name, queue)
     return matches
 
 
 def _exact_match(table: AuthTable, user: str, name: str, queue_by_name: Callable[[str], str | None]) -> Matches:
-    """Find what is stored under this name. A qualified name also finds what has kept the plain name in its queue."""
+    """Find the task or schedule that is stored under this name, if the user may use its queue.
+
+    The name `qualified("a", "x")` also finds what is stored under the plain name `x`, provided that it is in queue `a`.
+    """
     for stored in dict.fromkeys((name, asked_id(name))):
         queue = queue_by_name(stored)
         if queue is not None and name in (stored, qualified(queue, stored)):
@@ -194,7 +203,7 @@ def _may_change(table: AuthTable, user: str, queue: str) -> bool:
     return refuse_change(table, Identity(user, table.revision), queue) is None
 
 
-def _queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, count: int) -> list[str]:
+def _usable_queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, count: int) -> list[str]:
     """Return about `count` queues that the user may use, among those whose names follow `prefix` in a row's key."""
     queues: list[str] = []
     end = QUEUE_KEYS + b"\xff"

@@ -1,8 +1,14 @@
 """The further rules for quotas of queues that only feature level 7 has. They stay so that its logs replay unchanged.
 
-At that level a quota counts all that its queues store, because finished tasks are not counted separately. Above twice
-the limit, work that is under way is *held back* with the error of a rate limit. Each worker's oldest attempt in a queue
-may go on up to three times the limit. At any other level, the functions of this module refuse nothing.
+At that level a quota counts all that its queues store, finished tasks included. Running tasks keep adding results,
+workflow steps and follow-up tasks to a full queue, so they are *throttled*: they get the error of a rate limit, and
+their workers try again later. For example, with a quota of 10 MB:
+
+    up to 20 MB   running tasks are not throttled
+    above 20 MB   they are throttled, except each worker's oldest attempt in the queue, so that some work still finishes
+    above 30 MB   the oldest attempts are throttled too
+
+At any other level, the functions of this module refuse nothing.
 """
 
 from collections import Counter
@@ -12,6 +18,7 @@ from typing import Final
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import rate_limited
 from kvstore.mvcc.quotas import QuotaChanges
+from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
 from kvstore.state.prefix_quotas import RETRY_MS, Limit, backlog_limit, shown_prefix
@@ -21,61 +28,66 @@ from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import queue_of
 
 # Multiples of a quota's limit.
-HELD_BACK_SHARE: Final = 2  # above this, work that is under way is held back
-RESERVE_SHARE: Final = 3  # above this, even a worker's oldest attempt is
-_SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while its queue is held back
+SOFT_LIMIT_FACTOR: Final = 2
+HARD_LIMIT_FACTOR: Final = 3
+_SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while its queue is throttled
 
 
-def _has_level7_rules(tasks: Lifecycle) -> bool:
-    """Whether the usage of the queues is known (from level 7 on), but finished tasks have no limit of their own."""
-    return tasks.ledger.totals.is_indexed and not tasks.has_finished_limit
+def _has_level7_rules(lifecycle: Lifecycle) -> bool:
+    """The rules begin once level 7 has measured the usage of all queues, and end with the next level."""
+    is_usage_known = lifecycle.ledger.totals.is_indexed
+    return is_usage_known and lifecycle.level < LEVEL_FINISHED_LIMIT
 
 
-def _is_above(tasks: Lifecycle, quotas: QuotaChanges, prefix: bytes, factor: int, added: int = 0) -> bool:
-    """Whether the queues under a quota hold more than `factor` times its limit, with `added` more bytes."""
-    limit = factor * quotas.quota(prefix).max_bytes
-    if not limit or not prefix.startswith(QUEUE_KEYS):
+def _is_above(lifecycle: Lifecycle, quotas: QuotaChanges, prefix: bytes, factor: int, added_bytes: int = 0) -> bool:
+    """Whether the queues under a quota would hold more than `factor` times its limit, with `added_bytes` more."""
+    max_bytes = quotas.quota(prefix).max_bytes
+    limits_queue_bytes = max_bytes != 0 and prefix.startswith(QUEUE_KEYS)
+    if not limits_queue_bytes:
         return False
-    return tasks.ledger.usage.under(prefix.removeprefix(QUEUE_KEYS)) + added > limit
+    used_bytes = lifecycle.ledger.usage.under(prefix.removeprefix(QUEUE_KEYS))
+    return used_bytes + added_bytes > factor * max_bytes
 
 
-def _full_prefix(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], factor: int) -> bytes | None:
+def _first_prefix_above(lifecycle: Lifecycle, group: WriteGroup, queues: Iterable[str], factor: int) -> bytes | None:
     """Return the prefix of a quota that covers one of the queues and holds more than `factor` times its limit."""
-    if group.quotas is None or not _has_level7_rules(tasks):
+    if group.quotas is None or not _has_level7_rules(lifecycle):
         return None
     for queue in sorted(set(queues)):
         for prefix in group.quotas.covering(QUEUE_KEYS + queue.encode()):
-            if _is_above(tasks, group.quotas, prefix, factor):
+            if _is_above(lifecycle, group.quotas, prefix, factor):
                 return prefix
     return None
 
 
-def is_held_back(tasks: Lifecycle, group: WriteGroup, queue: str) -> bool:
-    return _full_prefix(tasks, group, [queue], HELD_BACK_SHARE) is not None
+def is_throttled(lifecycle: Lifecycle, group: WriteGroup, queue: str) -> bool:
+    return _first_prefix_above(lifecycle, group, [queue], SOFT_LIMIT_FACTOR) is not None
 
 
-def exceeded_twice(tasks: Lifecycle, quotas: QuotaChanges, new_tasks: Sequence[Task]) -> Limit | None:
-    """Return the limit of a quota that would hold more than twice that limit with the new tasks, or None."""
-    if tasks.has_finished_limit:
+def exceeded_soft_limit(lifecycle: Lifecycle, quotas: QuotaChanges, new_tasks: Sequence[Task]) -> Limit | None:
+    """Return the limit of a quota whose queues would be throttled as soon as they had the new tasks, or None."""
+    if lifecycle.level >= LEVEL_FINISHED_LIMIT:
         return None
-    totals = tasks.ledger.totals
-    is_new_store = tasks.has_index and not totals.bytes
-    if not (totals.is_indexed or is_new_store):
-        return None  # the usage of the queues is not known yet
+    # Unlike the other rules, this one also covers the first submission to a store, which has nothing to measure.
+    totals = lifecycle.ledger.totals
+    is_empty_at_level7 = lifecycle.level >= LEVEL_TASK_INDEX and totals.bytes == 0
+    is_usage_known = totals.is_indexed or is_empty_at_level7
+    if not is_usage_known:
+        return None
 
     added_by_prefix: Counter[bytes] = Counter()
     for task in new_tasks:
         for prefix in quotas.covering(QUEUE_KEYS + task.queue.encode()):
             added_by_prefix[prefix] += task.ByteSize() + TASK_BYTES
-    for prefix, size in added_by_prefix.items():
-        if _is_above(tasks, quotas, prefix, HELD_BACK_SHARE, size):
+    for prefix, added_bytes in added_by_prefix.items():
+        if _is_above(lifecycle, quotas, prefix, SOFT_LIMIT_FACTOR, added_bytes):
             return backlog_limit(quotas.quota(prefix))
     return None
 
 
-def hold_back(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], factor: int = HELD_BACK_SHARE) -> None:
-    """Raise a rate-limit error if a quota of one of the queues holds more than `factor` times its limit."""
-    prefix = _full_prefix(tasks, group, queues, factor)
+def throttle(lifecycle: Lifecycle, group: WriteGroup, queues: Iterable[str], factor: int = SOFT_LIMIT_FACTOR) -> None:
+    """Count and raise a rate-limit error if a quota of the queues holds more than `factor` times its limit."""
+    prefix = _first_prefix_above(lifecycle, group, queues, factor)
     if group.quotas is None or prefix is None:
         return
 
@@ -85,44 +97,53 @@ def hold_back(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], factor
     raise rate_limited(f"{reason}; raise the quota, or delete tasks", RETRY_MS)
 
 
-def check_command(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> None:
-    """Hold back a completion, a step or the retry of a run, or cut the error of a failure. Raises KvError."""
-    if not _has_level7_rules(tasks):
+def enforce(lifecycle: Lifecycle, group: WriteGroup, command: TaskCommand) -> None:
+    """Raise KvError if the command is throttled. The report of a failure never is, but its error may be shortened."""
+    if not _has_level7_rules(lifecycle):
         return
     if command.HasField("complete"):
-        _check_completion(tasks, group, command.complete)
-    elif command.HasField("retry") and tasks.journals.head(command.retry.id) is not None:
-        hold_back(tasks, group, [queue_of(tasks.rows, command.retry.id) or ""])  # resuming adds to the journal
+        _throttle_completion(lifecycle, group, command.complete)
+    elif command.HasField("retry"):
+        _throttle_retry(lifecycle, group, command.retry.id)
     elif command.HasField("fail"):
-        _cut_error(tasks, group, command.fail)
+        _shorten_error(lifecycle, group, command.fail)
 
 
-def _check_completion(tasks: Lifecycle, group: WriteGroup, completion: TaskCompleteRequest) -> None:
-    """Hold back a completion or a workflow step that would add tasks or data to a full queue. Raises KvError."""
-    attempt = tasks.ledger.running.get(completion.token)
+def _throttle_retry(lifecycle: Lifecycle, group: WriteGroup, task_id: str) -> None:
+    """Retrying a workflow run adds an entry to its journal. Retrying any other task adds nothing."""
+    has_journal = lifecycle.journals.head(task_id) is not None
+    if has_journal:
+        queue = queue_of(lifecycle.rows, task_id) or ""
+        throttle(lifecycle, group, [queue])
+
+
+def _throttle_completion(lifecycle: Lifecycle, group: WriteGroup, completion: TaskCompleteRequest) -> None:
+    """Throttle a completion or a workflow step that would add tasks or data to a full queue. Raises KvError."""
+    attempt = lifecycle.ledger.running.get(completion.token)
     if attempt is None or attempt.item != completion.id:
-        return  # the attempt is no longer running, so the request adds nothing
+        return  # the fencing token is stale or another task's, so the request adds nothing
 
-    queues = queues_of(completion.tasks)
-    stores_data = completion.checkpoint.HasField("entry") or len(completion.result) > TASK_BYTES
-    counts_towards_quota = bool(attempt.listing)  # only tasks in the index count, and only those have a listing
-    if stores_data and counts_towards_quota:
-        queues.append(attempt.queue)
-    if _full_prefix(tasks, group, queues, HELD_BACK_SHARE) is None:
-        return
+    growing_queues = queues_of(completion.tasks)
+    records_step = completion.checkpoint.HasField("entry")
+    has_large_result = len(completion.result) > TASK_BYTES
+    is_indexed = bool(attempt.listing)  # only indexed tasks count towards the usage of their queue
+    if is_indexed and (records_step or has_large_result):
+        growing_queues.append(attempt.queue)
+    if _first_prefix_above(lifecycle, group, growing_queues, SOFT_LIMIT_FACTOR) is None:
+        return  # the usual case, which need not search the worker's attempts
 
-    worker_attempts = tasks.ledger.workers[attempt.holder].attempts
-    tokens_in_queue = (token for token, other in worker_attempts.items() if other.queue == attempt.queue)
+    worker = lifecycle.ledger.workers[attempt.holder]
+    tokens_in_queue = (token for token, other in worker.attempts.items() if other.queue == attempt.queue)
     # Fencing tokens increase, so a lower token belongs to an older attempt.
-    has_older = any(token < completion.token for token in tokens_in_queue)
-    factor = HELD_BACK_SHARE if has_older else RESERVE_SHARE
-    hold_back(tasks, group, queues, factor)
+    has_older_attempt = any(token < completion.token for token in tokens_in_queue)
+    factor = SOFT_LIMIT_FACTOR if has_older_attempt else HARD_LIMIT_FACTOR
+    throttle(lifecycle, group, growing_queues, factor)
 
 
-def _cut_error(tasks: Lifecycle, group: WriteGroup, failure: TaskFailRequest) -> None:
-    """Shorten the error text in the request itself, if the attempt's queue is held back."""
-    attempt = tasks.ledger.running.get(failure.token)
+def _shorten_error(lifecycle: Lifecycle, group: WriteGroup, failure: TaskFailRequest) -> None:
+    """Shorten the error text in the request itself, if the attempt's queue is throttled."""
+    attempt = lifecycle.ledger.running.get(failure.token)
     if attempt is None or len(failure.error) <= _SHORT_ERROR_LENGTH:
         return
-    if is_held_back(tasks, group, attempt.queue):
+    if is_throttled(lifecycle, group, attempt.queue):
         failure.error = f"(cut, because the queue is far above its quota) {failure.error[-_SHORT_ERROR_LENGTH:]}"

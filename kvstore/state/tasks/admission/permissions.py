@@ -1,13 +1,13 @@
 """Permission checks for task queues. Each queue has a key, and the permissions on that key apply to the queue.
 
-`refuse` has the rules of every feature level, and `refuse_isolated` those that were added with LEVEL_ISOLATION. What a
-request does to keys is checked as for any other request (state/auth.py).
+For example, a user needs write access to the key kvstore/tasks/mail to submit or cancel tasks in the queue `mail`, and
+read access to see or run them. What a request does to ordinary keys is checked elsewhere (state/auth.py).
+
+There are two sets of rules, because old log entries must be replayed by the rules of their time. `refuse` has the basic
+rules. From LEVEL_ISOLATION on, `refuse_isolated` applies instead, which also closes the indirect ways to affect another
+user's queue: joining its task groups, naming it for a failure handler, or taking over its workers.
 
 Each `refuse` function returns the error of the first rule that is violated, or None. So `a or b` checks both rules.
-
-A command has exactly one of its fields set. Protobuf reads the others as empty messages, whose ids match nothing, so
-the rules need not test the command's type. The ledger has the workers by lease (`workers`), the running attempts by
-fencing token (`running`), and the subscriptions by the name of their queue (`subscriptions`).
 """
 
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
-from kvstore.pb.tasks_pb2 import JournalEntry, Subscription, Task, TaskCommand
+from kvstore.pb.tasks_pb2 import JournalEntry, Subscription, Task, TaskCommand, TaskWorkRequest
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.options import with_handlers
 from kvstore.state.tasks.reads import queue_of
@@ -88,10 +88,12 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
 
 def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscription, ledger: Ledger) -> KvError | None:
     """Require read access to the subscribed keys. An update that names no keys keeps those that are stored."""
-    source = subscription if subscription.key else ledger.subscriptions.get(SUBSCRIPTION_QUEUE + subscription.name)
-    if source is None:
+    if subscription.key:
+        return table.refuse_read(who, subscription.key, subscription.range_end)
+    stored = ledger.subscriptions.get(SUBSCRIPTION_QUEUE + subscription.name)
+    if stored is None:
         return None
-    return table.refuse_read(who, source.key, source.range_end)
+    return table.refuse_read(who, stored.key, stored.range_end)
 
 
 def refuse_taking_tasks(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
@@ -114,11 +116,7 @@ def refuse_isolated(
     if error := refuse(table, command, who, rows, ledger):
         return error
 
-    worker = ledger.workers.get(command.work.worker)
-    has_other_owner = worker is not None and worker.row.user not in (_NO_OWNER, who.user)
-    # A `work` command is a heartbeat, the closing of a worker's stream, or else a registration.
-    is_registration = not (command.work.is_beat or command.work.is_closed)
-    if is_registration and has_other_owner:
+    if command.HasField("work") and _takes_over_worker(command.work, who, ledger):
         return PERMISSION_DENIED  # even root is refused: a worker has exactly one owner
     if table.is_root(who.user):
         return None
@@ -130,6 +128,16 @@ def refuse_isolated(
     )
 
 
+def _takes_over_worker(request: TaskWorkRequest, who: Identity, ledger: Ledger) -> bool:
+    """Whether the request registers a worker that another user has registered before."""
+    worker = ledger.workers.get(request.worker)
+    # The other requests of a worker are a heartbeat and the closing of its stream.
+    is_registration = not (request.is_beat or request.is_closed)
+    if is_registration and worker is not None:
+        return worker.row.user not in (_NO_OWNER, who.user)
+    return False
+
+
 def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows) -> KvError | None:
     """Check the queues that the command changes, and those that it reaches through groups, handlers and children."""
     new_tasks = _new_tasks(command)
@@ -137,7 +145,8 @@ def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identit
         if error := refuse_change(table, who, queue):
             return error
 
-    for task in with_handlers([*new_tasks, command.set_schedule.schedule.task]):
+    future_tasks = [command.set_schedule.schedule.task] if command.HasField("set_schedule") else new_tasks
+    for task in with_handlers(future_tasks):
         if task.HasField("on_failure") and task.on_failure.queue != task.queue:
             if error := refuse_change(table, who, task.on_failure.queue):
                 return error
@@ -159,7 +168,8 @@ def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identit
         return refuse_controlling_worker(table, who, command.work.worker, ledger)
     # With `is_leaving`, a failure also stops the assignments to its worker, from all of the worker's queues.
     if command.fail.is_leaving and command.fail.token in ledger.running:
-        return refuse_controlling_worker(table, who, ledger.running[command.fail.token].holder, ledger)
+        worker_lease = ledger.running[command.fail.token].holder
+        return refuse_controlling_worker(table, who, worker_lease, ledger)
     return None
 
 
@@ -201,25 +211,32 @@ def refuse_controlling_worker(table: AuthTable, who: Identity, lease: int, ledge
 
 def _changed_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
     """Return the queues whose tasks, schedules or subscriptions the request changes."""
-    queues = [task.queue for task in _new_tasks(command)]
+    kind = command.WhichOneof("command")
+    if kind in ("submit", "complete"):
+        return [task.queue for task in _new_tasks(command)]
+    if kind in ("cancel", "retry"):
+        task_id = command.cancel.id if kind == "cancel" else command.retry.id
+        return _queues_of_existing([task_id], rows) if task_id else []
+    if kind == "set_schedule" and command.set_schedule.schedule.name:
+        # Replacing a schedule may move it to another queue, which changes both queues.
+        schedule = command.set_schedule.schedule
+        return [schedule.task.queue, *_stored_schedule_queues(schedule.name, rows)]
+    if kind == "delete_schedule" and command.delete_schedule.name:
+        return _stored_schedule_queues(command.delete_schedule.name, rows)
 
-    task_id = command.cancel.id or command.retry.id
-    if task_id:
-        queues += _queues_of_existing([task_id], rows)
+    subscription_name = None
+    if kind == "set_subscription":
+        subscription_name = command.set_subscription.subscription.name
+    elif kind == "delete_subscription":
+        subscription_name = command.delete_subscription.name
+    elif kind == "add_dead_letter":
+        subscription_name = command.add_dead_letter.name
+    return [SUBSCRIPTION_QUEUE + subscription_name] if subscription_name else []
 
-    schedule = command.set_schedule.schedule
-    if schedule.name:
-        queues.append(schedule.task.queue)
-    schedule_name = schedule.name or command.delete_schedule.name
-    if schedule_name:
-        stored = read_schedule(rows, schedule_name)
-        if stored is not None:
-            queues.append(stored.task.queue)
 
-    for request in (command.set_subscription.subscription, command.delete_subscription, command.add_dead_letter):
-        if request.name:
-            queues.append(SUBSCRIPTION_QUEUE + request.name)
-    return queues
+def _stored_schedule_queues(name: str, rows: TaskRows) -> list[str]:
+    stored = read_schedule(rows, name)
+    return [] if stored is None else [stored.task.queue]
 
 
 def _final_task_queues(tasks: list[Task], rows: TaskRows) -> list[str]:
@@ -238,16 +255,24 @@ def _queues_of_existing(ids: list[str], rows: TaskRows) -> list[str]:
 
 
 def _new_tasks(command: TaskCommand) -> list[Task]:
+    """Return the tasks of a submission, or the follow-up tasks of a completion. Other commands have neither."""
     return [*command.submit.tasks, *command.complete.tasks]
 
 
 def _consumed_queues(command: TaskCommand, ledger: Ledger) -> list[str]:
     """Return the queues from which the request takes tasks, and the queues of the attempts that it reports on."""
-    queues = list(command.work.queues)
-    if command.HasField("add_dead_letter"):
-        queues.append(SUBSCRIPTION_QUEUE + command.add_dead_letter.name)
+    kind = command.WhichOneof("command")
+    queues: list[str] = []
+    fencing_tokens: list[int] = []
+    if kind == "complete":
+        fencing_tokens = [command.complete.token]
+    elif kind == "fail":
+        fencing_tokens = [command.fail.token]
+    elif kind == "work":
+        queues = list(command.work.queues)
+        fencing_tokens = [heartbeat.token for heartbeat in command.work.beats]
+    elif kind == "add_dead_letter":
+        queues = [SUBSCRIPTION_QUEUE + command.add_dead_letter.name]
 
-    tokens = [command.complete.token, command.fail.token]
-    tokens += [beat.token for beat in command.work.beats]
-    queues += [ledger.running[token].queue for token in tokens if token in ledger.running]
+    queues += [ledger.running[token].queue for token in fencing_tokens if token in ledger.running]
     return queues

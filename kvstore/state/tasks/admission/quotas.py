@@ -35,7 +35,7 @@ def kept_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
 
 
 def exceeded_limit(
-    tasks: Lifecycle, quotas: QuotaChanges, new_tasks: Sequence[Task], own_bytes: int = 0
+    lifecycle: Lifecycle, quotas: QuotaChanges, new_tasks: Sequence[Task], own_bytes: int = 0
 ) -> Limit | None:
     """Return a limit that leaves no room for these tasks or for their failure handlers.
 
@@ -43,10 +43,10 @@ def exceeded_limit(
     """
     for queue in sorted(set(queues_of(new_tasks))):
         for prefix in quotas.covering(QUEUE_KEYS + queue.encode()):
-            limit = _exceeded_by_usage(tasks.ledger, quotas.quota(prefix), own_bytes)
+            limit = _exceeded_by_usage(lifecycle.ledger, quotas.quota(prefix), own_bytes)
             if limit is not None:
                 return limit
-    return level7_quotas.exceeded_twice(tasks, quotas, new_tasks)
+    return level7_quotas.exceeded_soft_limit(lifecycle, quotas, new_tasks)
 
 
 def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Limit | None:
@@ -63,25 +63,25 @@ def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Li
     return None
 
 
-def check_new(tasks: Lifecycle, group: WriteGroup, new_tasks: Sequence[Task], own_bytes: int = 0) -> None:
+def admit_tasks(lifecycle: Lifecycle, group: WriteGroup, new_tasks: Sequence[Task], own_bytes: int = 0) -> None:
     """Check the tasks that a submission would create. Raises KvError.
 
     `own_bytes` is as for `exceeded_limit`. It lets a group in parts be treated like one request.
     """
     if group.quotas is None:
         return
-    limit = exceeded_limit(tasks, group.quotas, new_tasks, own_bytes)
+    limit = exceeded_limit(lifecycle, group.quotas, new_tasks, own_bytes)
     if limit is not None:
         raise refusal(group.quotas, limit)
 
 
-def check_schedule(tasks: Lifecycle, group: WriteGroup, schedule: TaskSchedule) -> None:
+def check_schedule(lifecycle: Lifecycle, group: WriteGroup, schedule: TaskSchedule) -> None:
     """Check a schedule like a new task, unless it replaces one that is at least as large. Raises KvError."""
-    if not tasks.ledger.totals.is_indexed:
+    if not lifecycle.ledger.totals.is_indexed:
         return  # the usage of the queues is not known yet
     task = schedule.task
-    replaced = tasks.schedules.get(schedule.name)
+    replaced = lifecycle.schedules.get(schedule.name)
     is_new_in_queue = replaced is None or replaced.task.queue != task.queue
     has_grown = replaced is not None and replaced.task.ByteSize() < task.ByteSize()
     if is_new_in_queue or has_grown:
-        check_new(tasks, group, [task])
+        admit_tasks(lifecycle, group, [task])

@@ -9,6 +9,7 @@ from typing import Final
 from kvstore import errors
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.schema import LEVEL_RUN_STATUS, LEVEL_TASK_INDEX
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     Checkpoint,
@@ -20,11 +21,12 @@ from kvstore.pb.tasks_pb2 import (
     TaskParent,
 )
 from kvstore.state.tasks.commands import signals
-from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, check_following, create_following, current_attempt
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, create_follow_ups, current_attempt, prepare_follow_ups
 from kvstore.state.tasks.commands.txns import run_txn, with_txn
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
+from kvstore.state.tasks.timer_rows import NO_TIMER
 
 DEPTH_MAX: Final = 50  # levels of children
 # A run whose journal is full can still continue as new, fail or be cancelled: those entries get twice the room.
@@ -41,97 +43,100 @@ CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task h
 
 
 async def apply_append(
-    tasks: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, responds: bool
+    lifecycle: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, responds: bool
 ) -> bytes | KvError:
     """Append an entry to a run's journal, or drop entries from it. Returns the encoded response. Raises KvError."""
-    attempt, head = find_run(tasks, request)
+    attempt, journal = find_run(lifecycle, request)
     if not request.checkpoint.HasField("entry"):
-        tasks.journals.drop(request.id, head, request.checkpoint.drop)
+        lifecycle.journals.drop(request.id, journal, request.checkpoint.drop)
         return TaskCompleteResponse(completed=True).SerializeToString()
-    if not is_new(tasks, head, request.checkpoint):
+    if not is_new(lifecycle, journal, request.checkpoint):
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
 
-    check_following(tasks, group, request)
+    prepare_follow_ups(lifecycle, group, request)
     if request.checkpoint.entry.kind == JournalEntry.CHILD:
-        _adopt(tasks, request, head)
-    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, queue="", new=())
-    response = append(tasks, attempt, head, request, group.entry_time) if succeeded else TaskCompleteResponse()
-    signals.send(tasks, group, ops)
+        _adopt(lifecycle, request, journal)
+    succeeded, txn_response, ops = await run_txn(
+        lifecycle, group, request, responds, completed_queue=None, tasks_to_admit=()
+    )
+    response = append(lifecycle, attempt, journal, request, group.entry_time) if succeeded else TaskCompleteResponse()
+    signals.send(lifecycle, group, ops)
     return with_txn(response, txn_response)
 
 
-def find_run(tasks: Lifecycle, request: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
+def find_run(lifecycle: Lifecycle, request: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
     """Return the request's attempt and the head of its run's journal. Raises KvError."""
-    attempt = current_attempt(tasks, request.id, request.token)
+    attempt = current_attempt(lifecycle, request.id, request.token)
     if attempt is None or attempt.task.is_cancelled:
         raise STALE_ATTEMPT.fresh()
-    if (head := tasks.journals.head(request.id)) is None:
+    if (journal := lifecycle.journals.head(request.id)) is None:
         raise NOT_A_RUN.fresh()
-    return attempt, head
+    return attempt, journal
 
 
-def is_new(tasks: Lifecycle, head: JournalHead, checkpoint: Checkpoint) -> bool:
+def is_new(lifecycle: Lifecycle, journal: JournalHead, checkpoint: Checkpoint) -> bool:
     """Whether the entry is no repeat. Raises KvError if the journal has no room for it."""
     entry = checkpoint.entry
     # `after` is the last entry with this key that the worker knows. If there is a later one, the step is recorded.
-    if tasks.journals.last_with_key(head, entry.key) != checkpoint.after:
+    if lifecycle.journals.last_with_key(journal, entry.key) != checkpoint.after:
         return False
     factor = _CLOSING_LIMIT_FACTOR if entry.kind in _CLOSING_KINDS else 1
-    size = head.record_bytes + entry.ByteSize()
-    if head.records >= factor * RECORDS_MAX or size > factor * RECORD_BYTES_MAX:
+    size = journal.record_bytes + entry.ByteSize()
+    if journal.records >= factor * RECORDS_MAX or size > factor * RECORD_BYTES_MAX:
         raise JOURNAL_FULL.fresh()
     return True
 
 
 def append(
-    tasks: Lifecycle, attempt: Delivery, head: JournalHead, request: TaskCompleteRequest, now: int
+    lifecycle: Lifecycle, attempt: Delivery, journal: JournalHead, request: TaskCompleteRequest, now: int
 ) -> TaskCompleteResponse:
     """Store the request's entry, and create its tasks. The request has passed all checks."""
     checkpoint = request.checkpoint
     entry = checkpoint.entry
     if entry.kind == JournalEntry.CONTINUED:
-        head.is_cancelled = False
-    if tasks.has_run_status:
-        head.received_signals = checkpoint.received_signals
+        journal.is_cancelled = False
+    if lifecycle.level >= LEVEL_RUN_STATUS:
+        journal.received_signals = checkpoint.received_signals
         if checkpoint.is_status:
-            head.status = head.last + 1  # the number that this entry is about to get
+            journal.status = journal.last + 1  # the number that this entry is about to get
         if entry.compensated_from:
-            head.has_compensated = True
-    tasks.journals.append(request.id, head, entry, now)
+            journal.has_compensated = True
+    lifecycle.journals.append(request.id, journal, entry, now)
 
     response = TaskCompleteResponse(completed=True, number=entry.number, time_ms=entry.time_ms)
     if request.tasks:
         if entry.kind == JournalEntry.CHILD and request.tasks[0].id.startswith(QUALIFIED_ID):
             # The child's id was taken in another queue, so tell the worker which id the child has got instead.
             response.child_id = request.tasks[0].id
-        response.duplicates.extend(create_following(tasks, request, now))
+        response.duplicates.extend(create_follow_ups(lifecycle, request, now))
 
     # The run has made progress, so its earlier failures and its start timeout no longer count.
-    # `excused` attempts use up no retries, `losses` counts lost workers, and `late` is the start timeout's timer.
+    # `excused` is the number of attempts that use up no retries, and `losses` the number of lost workers.
     earlier_attempts = attempt.attempt - 1
     has_failures = attempt.losses > 0 or attempt.excused != earlier_attempts
-    if has_failures or attempt.task.late:
+    has_start_timer = attempt.task.late != NO_TIMER
+    if has_failures or has_start_timer:
         attempt.losses = 0
         attempt.excused = earlier_attempts
-        attempt.task.late = 0
-        tasks.ledger.write(attempt)
+        attempt.task.late = NO_TIMER
+        lifecycle.ledger.write(attempt)
     return response
 
 
-def _adopt(tasks: Lifecycle, request: TaskCompleteRequest, head: JournalHead) -> None:
+def _adopt(lifecycle: Lifecycle, request: TaskCompleteRequest, journal: JournalHead) -> None:
     """Make the request's tasks children of the run. Raises KvError if the run would never hear from one of them."""
-    depth = read_options(tasks.rows, request.id).parent.depth + 1
+    depth = read_options(lifecycle.rows, request.id).parent.depth + 1
     if depth > DEPTH_MAX:
         raise TOO_DEEP.fresh()
 
     entry = request.checkpoint.entry
-    may_qualify = tasks.has_index and request.checkpoint.reads_child_id
+    may_qualify = lifecycle.level >= LEVEL_TASK_INDEX and request.checkpoint.reads_child_id
     for task in request.tasks:
-        if tasks.is_known(task.id) or tasks.unique_key_owner(task):
+        if lifecycle.has_task(task.id) or lifecycle.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
         # The child has got another id than the worker chose. Only a worker that reads the new id can follow it.
         if task.id.startswith(QUALIFIED_ID):
             if not may_qualify:
                 raise CHILD_EXISTS.fresh()
             entry.data = task.id.encode()
-        task.parent.CopyFrom(TaskParent(id=request.id, serial=head.serial, key=entry.key, depth=depth))
+        task.parent.CopyFrom(TaskParent(id=request.id, serial=journal.serial, key=entry.key, depth=depth))

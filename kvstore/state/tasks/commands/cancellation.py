@@ -1,9 +1,10 @@
 """Cancelling a task, whether it waits, runs or has finished.
 
-An unfinished task has a Delivery in the ledger, whose `holder` is the worker that runs it, or 0. A finished task has a
-TaskEnd. The final task of a group has neither while it waits for the group's other tasks.
+An unfinished task has a Delivery in the ledger, and a finished task has an outcome (a TaskEnd). The final task of a
+group has neither while it waits for the group's other tasks.
 """
 
+from kvstore.mvcc.schema import LEVEL_TRANSACTIONS
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
     FAILED,
@@ -15,74 +16,74 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
 )
 from kvstore.state.tasks.commands.deletion import dismiss
+from kvstore.state.tasks.ledger.deliveries import has_started, is_running
 from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery, unique_row
 from kvstore.state.tasks.reads import NO_TASK, read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 
-def cancel(tasks: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
+def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
     """Cancel a task, or with `dismiss` delete a finished one. Returns the state to report. Raises KvError."""
-    if request.dismiss and tasks.has_transactions:
-        return dismiss(tasks, request, now)
+    if request.dismiss and lifecycle.level >= LEVEL_TRANSACTIONS:
+        return dismiss(lifecycle, request, now)
 
-    delivery = tasks.ledger.find(request.id)
+    delivery = lifecycle.ledger.find(request.id)
     if delivery is not None:
-        if not request.force and _ask_run_to_stop(tasks, delivery, now, user):
+        if not request.force and _ask_run_to_stop(lifecycle, delivery, now, user):
             return RUNNING
-        return _cancel_unfinished(tasks, delivery, now)
+        return _cancel_unfinished(lifecycle, delivery, now)
 
-    end = read_end(tasks.rows, request.id)
-    if end is not None:
-        return _cancel_finished(tasks, request.id, end, now)
+    outcome = read_end(lifecycle.rows, request.id)
+    if outcome is not None:
+        return _cancel_finished(lifecycle, request.id, outcome, now)
 
-    waits_for_group = tasks.groups.left(request.id) is not None
+    waits_for_group = lifecycle.groups.pending_count(request.id) is not None
     if not waits_for_group:
         raise NO_TASK.fresh()
-    final_task = read_options(tasks.rows, request.id)
-    return tasks.end(new_delivery(final_task), CANCELLED, now)
+    final_task = read_options(lifecycle.rows, request.id)
+    return lifecycle.finish(new_delivery(final_task), CANCELLED, now)
 
 
-def _cancel_finished(tasks: Lifecycle, id_: str, end: TaskEnd, now: int) -> "TaskState.ValueType":
+def _cancel_finished(lifecycle: Lifecycle, id_: str, outcome: TaskEnd, now: int) -> "TaskState.ValueType":
     """Delete a subscription's dead letter. Any other finished task stays as it is."""
-    if end.state == FAILED and is_subscription(read_options(tasks.rows, id_).queue):
-        tasks.remove(read_task(tasks.rows, id_), end, now)
+    if outcome.state == FAILED and is_subscription(read_options(lifecycle.rows, id_).queue):
+        lifecycle.remove(read_task(lifecycle.rows, id_), outcome, now)
         return CANCELLED
-    return end.state
+    return outcome.state
 
 
-def _ask_run_to_stop(tasks: Lifecycle, delivery: Delivery, now: int, user: str) -> bool:
+def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: str) -> bool:
     """Ask a workflow run to cancel itself, so that it can undo its steps. The request is an entry in its journal.
 
     Returns False, with nothing changed, if the task is not a workflow run or has not begun.
     """
-    head = tasks.journals.head(delivery.item)
-    if head is None:
+    journal = lifecycle.journals.head(delivery.item)
+    if journal is None:
         return False
-    has_begun = bool(head.records or delivery.holder or delivery.attempt)
+    has_begun = journal.records != 0 or has_started(delivery)
     if not has_begun:
         return False
 
-    if not head.is_cancelled:
-        head.is_cancelled = True
-        tasks.notify(delivery.item, head, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
+    if not journal.is_cancelled:
+        journal.is_cancelled = True
+        lifecycle.append_and_wake(delivery.item, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
     return True
 
 
-def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
+def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
     """Finish a queued task at once. Only mark a task that is running, or is behind another with its ordering key."""
-    if not delivery.holder and not delivery.is_behind:
-        tasks.ledger.withdraw(delivery)
-        return tasks.end(delivery, CANCELLED, now)
+    if not is_running(delivery) and not delivery.is_behind:
+        lifecycle.ledger.withdraw(delivery)
+        return lifecycle.finish(delivery, CANCELLED, now)
 
     # The task finishes when its worker reports, or when its predecessor with the same ordering key has finished.
     delivery.task.is_cancelled = True
     # Free the unique key, or a new task with that key would be merged into this cancelled one.
-    if delivery.task.unique_key and tasks.has_transactions:
-        tasks.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
+    if delivery.task.unique_key and lifecycle.level >= LEVEL_TRANSACTIONS:
+        lifecycle.rows.put(unique_row(delivery.queue, delivery.task.unique_key), None)
         delivery.task.unique_key = ""
-    tasks.ledger.write(delivery)
+    lifecycle.ledger.write(delivery)
     if delivery.is_behind:
         return CANCELLED
-    # After the commit, the worker is told to stop the attempt with this fencing token.
-    tasks.cancelled.append((delivery.holder, delivery.number))
+    lifecycle.ask_worker_to_stop(delivery)
     return RUNNING

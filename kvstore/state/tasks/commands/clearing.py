@@ -1,9 +1,10 @@
 """Removes the unfinished messages from a subscription's queue after a seek or a deletion. Dead letters stay.
 
-The queue may hold more messages than one entry may remove, so a timer continues the work, even if the leader changes.
-Until the work is complete, `LedgerQueue.clearing` is set, and the queue neither assigns nor accepts messages.
+The queue may hold more messages than one log entry may remove. So each *step* examines at most STEP_MAX messages, and
+sets a timer for the next step. Until the last step, the queue neither assigns nor accepts messages.
 
-The value of `clearing` is a cursor: the task id at which the search for delayed messages continues.
+Running and waiting messages can be looked up by their queue. Delayed messages cannot, so they are found by scanning the
+ids of the subscription's tasks. The queue's stored field `clearing` is the id at which that scan continues.
 """
 
 from typing import Final
@@ -12,6 +13,7 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY
 from kvstore.state.tasks.ledger.index import TASK_BYTES
 from kvstore.state.tasks.ledger.queue_state import Queue
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -19,102 +21,120 @@ from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
 
 STEP_MAX: Final = 1000  # messages that one step removes or examines
-_BEGINNING: Final = "\0"  # sorts before every task id
+
+# Special values of `clearing`.
+_BEFORE_ALL_IDS: Final = "\0"
 _NOT_CLEARING: Final = ""
 
 
-def begin_clearing(tasks: Lifecycle, name: str, now: int) -> None:
-    tasks.ledger.edit_queue(name).clearing = _BEGINNING
-    continue_clearing(tasks, name, now)
+def begin_clearing(lifecycle: Lifecycle, queue_name: str, now: int) -> None:
+    lifecycle.ledger.edit_queue(queue_name).clearing = _BEFORE_ALL_IDS
+    continue_clearing(lifecycle, queue_name, now)
 
 
-def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
-    """Remove the next batch of messages. Running messages go first, so that consumers cannot complete them."""
-    ledger = tasks.ledger
-    # A message that finished earlier in this entry may have a successor. Enqueue it now, so that it is cleared too.
-    tasks.match(now)
-    queue = ledger.queues.get(name)
-    if queue is None or not queue.row.clearing:
+def continue_clearing(lifecycle: Lifecycle, queue_name: str, now: int) -> None:
+    """Run one step. Running messages are removed first, so that their consumers cannot complete them."""
+    ledger = lifecycle.ledger
+    # If a message has finished earlier in this entry, the next message with its ordering key is not enqueued yet.
+    # This call enqueues that message, so that the step finds it.
+    lifecycle.assign_waiting(now)
+    queue = ledger.queues.get(queue_name)
+    if queue is None or queue.row.clearing == _NOT_CLEARING:
         return
 
-    row = ledger.edit_queue(name)
-    messages_left = STEP_MAX - _remove_running(tasks, name, now)
-    has_scanned_all = False
-    while messages_left > 0:
-        if row.waiting:
-            delivery = ledger.first_waiting(queue)
-            ledger.withdraw(delivery)
-            _remove(tasks, delivery, now)
-            messages_left -= 1
-        elif row.delayed and not has_scanned_all:
-            examined = _remove_delayed(tasks, queue, messages_left, now)
-            messages_left -= examined
-            has_scanned_all = examined == 0
-        else:
-            break
-    # Charge this work to the counter that limits how many timers one request fires.
-    tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - messages_left)
+    stored_queue = ledger.edit_queue(queue_name)
+    running_count = _remove_running(lifecycle, queue_name, now)
+    queued_count, has_more_queued = _remove_queued(lifecycle, queue, STEP_MAX - running_count, now)
+    lifecycle.rows.charge_work(STEP_BYTES * (running_count + queued_count))
 
-    has_delayed = row.delayed > 0 and not has_scanned_all
-    if queue.running or row.waiting or has_delayed:
-        tasks.set_timer(now, CLEAR, name)
+    if queue.running or has_more_queued:
+        lifecycle.set_timer(now, CLEAR, queue_name)
     else:
-        row.clearing = _NOT_CLEARING
-        _restart_dispatcher(ledger, name)
+        stored_queue.clearing = _NOT_CLEARING
+        _restart_dispatcher(ledger, queue_name)
 
 
-def _restart_dispatcher(ledger: Ledger, name: str) -> None:
-    source = ledger.subscriptions.get(name)
-    if source is not None and not source.is_ordered:
-        # The dispatcher's proposals were refused during clearing, so change the subscription id to restart it.
-        source.id = ledger.next_number()
-        ledger.changed_subscriptions.add(name)
+def _restart_dispatcher(ledger: Ledger, queue_name: str) -> None:
+    """Make the leader fill a consumer group's queue again. Its proposals were refused during the clearing."""
+    subscription = ledger.subscriptions.get(queue_name)
+    if subscription is not None and not subscription.is_ordered:
+        subscription.id = ledger.next_number()  # the leader starts a new dispatcher for each new id
+        ledger.changed_subscriptions.add(queue_name)
 
 
-def _remove_running(tasks: Lifecycle, name: str, now: int) -> int:
+def _remove_running(lifecycle: Lifecycle, queue_name: str, now: int) -> int:
     """Take up to STEP_MAX messages from their consumers and remove them. Returns how many."""
-    ledger = tasks.ledger
-    running = [token for token, delivery in ledger.running.items() if delivery.queue == name]
-    tokens = sorted(running)[:STEP_MAX]
-    for token in tokens:
-        tasks.cancelled.append((ledger.running[token].holder, token))
-        _remove(tasks, ledger.unassign(token), now)
-    return len(tokens)
+    ledger = lifecycle.ledger
+    fencing_tokens = [token for token, attempt in ledger.running.items() if attempt.queue == queue_name]
+    oldest_tokens = sorted(fencing_tokens)[:STEP_MAX]
+    for token in oldest_tokens:
+        lifecycle.ask_worker_to_stop(ledger.running[token])
+        _delete_message(lifecycle, ledger.unassign(token), now)
+    return len(oldest_tokens)
 
 
-def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int:
-    """Scan the next task ids for delayed messages and remove them. Returns how many ids were examined.
+def _remove_queued(lifecycle: Lifecycle, queue: Queue, limit: int, now: int) -> tuple[int, bool]:
+    """Remove waiting and delayed messages. Returns how many were examined, and whether another step is needed.
 
-    A scan is needed because delayed messages are indexed only by their timers.
+    One loop handles both kinds, because deleting a delayed message can turn its successor into a waiting message.
     """
-    subscription = queue.name.removeprefix(SUBSCRIPTION_QUEUE)
-    for prefix in sorted(map(str.encode, message_prefixes(subscription))):
-        low = max(queue.row.clearing.encode(), prefix)
-        high = prefix + b"\xff"
+    examined_count = 0
+    while queue.row.waiting or queue.row.delayed:
+        if examined_count >= limit:
+            return examined_count, True
+        if queue.row.waiting:
+            message = lifecycle.ledger.first_waiting(queue)
+            lifecycle.ledger.withdraw(message)
+            _delete_message(lifecycle, message, now)
+            examined_count += 1
+        else:
+            page = _next_page(lifecycle, queue, limit - examined_count)
+            if not page:
+                break
+            _remove_delayed(lifecycle, queue, page, now)
+            examined_count += len(page)
+    return examined_count, False
+
+
+def _next_page(lifecycle: Lifecycle, queue: Queue, limit: int) -> list[Delivery]:
+    """Return the scan's next unfinished tasks. Their ids look like the subscription's, but their queues may differ."""
+    subscription_name = queue.name.removeprefix(SUBSCRIPTION_QUEUE)
+    cursor = queue.row.clearing.encode()
+    for id_prefix in sorted(map(str.encode, message_prefixes(subscription_name))):
+        low = max(cursor, id_prefix)
+        high = id_prefix + b"\xff"
         if low >= high:
-            continue
-        rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count)
-        for _, value in rows:
-            delivery = Delivery.FromString(value)
-            queue.row.clearing = delivery.item + "\0"  # the lowest id after this one
-            is_delayed = delivery.at != 0 and not delivery.is_behind
-            if is_delayed and delivery.queue == queue.name:
-                tasks.ledger.withdraw(delivery)
-                _remove(tasks, delivery, now)
-        if rows:
-            return len(rows)
-    return 0
+            continue  # the scan has passed all ids with this prefix
+        page = lifecycle.rows.scan(DELIVERIES + low, DELIVERIES + high, limit)
+        if page:
+            return [Delivery.FromString(encoded) for _, encoded in page]
+    return []
 
 
-def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
+def _remove_delayed(lifecycle: Lifecycle, queue: Queue, page: list[Delivery], now: int) -> None:
+    """Remove the queue's delayed messages among a page of the scan, and move the scan past that page."""
+    for message in page:
+        task_id = message.item
+        queue.row.clearing = task_id + "\0"  # the lowest id after this one
+        waits_for_predecessor = message.is_behind
+        is_delayed = message.at != NO_DELAY and not waits_for_predecessor
+        if is_delayed and message.queue == queue.name:
+            lifecycle.ledger.withdraw(message)
+            _delete_message(lifecycle, message, now)
+
+
+def _delete_message(lifecycle: Lifecycle, message: Delivery, now: int) -> None:
     """Delete a dequeued message. Enqueue the next message with the same ordering key, so that it is cleared too."""
-    ledger = tasks.ledger
-    size = tasks.rows.delete_large(TASKS + delivery.item.encode())
-    ledger.totals.bytes -= size + TASK_BYTES + delivery.error_bytes
-    tasks.ended.append(delivery.item)
-    if not delivery.order:
+    ledger = lifecycle.ledger
+    task_id = message.item
+    definition_bytes = lifecycle.rows.delete_large(TASKS + task_id.encode())
+    ledger.totals.bytes -= definition_bytes + TASK_BYTES + message.error_bytes
+    lifecycle.finished_ids.append(task_id)
+
+    ordering_key = message.order
+    if not ordering_key:
         return
-    following = ledger.pass_to_successor(delivery)
-    if following is not None:
-        following.at = 0  # without a delay
-        ledger.enqueue(following, now)
+    successor = ledger.pass_to_successor(message)
+    if successor is not None:
+        successor.at = NO_DELAY
+        ledger.enqueue(successor, now)

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore.common.task_rules import needs_start, runs_at_most_once
 from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
@@ -32,26 +33,26 @@ def is_suspect(delivery: Delivery) -> bool:
     return delivery.losses >= threshold
 
 
-def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now: int) -> None:
+def end_lost_attempt(lifecycle: Lifecycle, delivery: Delivery, reports_starts: bool, now: int) -> None:
     """Requeue the task of a lost worker, or fail its attempt.
 
     The attempt always fails if the worker does not report when it starts a task.
     """
     if not reports_starts or delivery.task.is_cancelled:
-        tasks.attempt_failed(delivery, WORKER_GONE, now)
+        lifecycle.retry_or_finish(delivery, WORKER_GONE, now)
         return
 
-    task = read_options(tasks.rows, delivery.item)
+    task = read_options(lifecycle.rows, delivery.item)
     was_suspect = is_suspect(delivery)
     # The worker had to report the start before running this task, and has not reported it.
     if delivery.awaits_start and needs_start(task, was_suspect):
         delivery.attempt -= 1  # the attempt has certainly not run
     elif was_suspect or runs_at_most_once(task):
-        tasks.attempt_failed(delivery, WORKER_GONE, now)
+        lifecycle.retry_or_finish(delivery, WORKER_GONE, now)
         return
     else:
         delivery.losses += 1
         delivery.excused += 1  # this attempt uses up no retry
-        tasks.set_error(delivery, WORKER_GONE)
-    delivery.at = 0  # without a delay
-    tasks.ledger.enqueue(delivery, now)
+        lifecycle.set_error(delivery, WORKER_GONE)
+    delivery.at = NO_DELAY
+    lifecycle.ledger.enqueue(delivery, now)

@@ -3,6 +3,7 @@
 from typing import Final
 
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.schema import LEVEL_RUN_STATUS
 from kvstore.pb.tasks_pb2 import (
     DONE,
     JournalEntry,
@@ -24,28 +25,28 @@ IS_CLEARING: Final = KvError(
 )
 
 
-def retry(tasks: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> bytes:
+def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> bytes:
     """Run a finished task again, or rerun a workflow from a step. Returns the encoded response. Raises KvError."""
     id_ = request.id
-    if not tasks.is_known(id_):
+    if not lifecycle.has_task(id_):
         raise NO_TASK.fresh()
-    task = read_options(tasks.rows, id_)
-    outcome = read_end(tasks.rows, id_)
-    journal_head = tasks.journals.head(id_) if task.is_workflow else None
+    task = read_options(lifecycle.rows, id_)
+    outcome = read_end(lifecycle.rows, id_)
+    journal_head = lifecycle.journals.head(id_) if task.is_workflow else None
 
     # `from_entry` is the number of the journal entry from which a workflow runs again, or 0 for an ordinary retry.
-    is_rerun = request.from_entry != 0 and tasks.has_run_status
+    is_rerun = request.from_entry != 0 and lifecycle.level >= LEVEL_RUN_STATUS
     if is_rerun:
-        _check_rerun(tasks, task, outcome, journal_head, request.from_entry)
+        _check_rerun(lifecycle, task, outcome, journal_head, request.from_entry)
     if outcome is None:
         return b""  # an empty response: the task is unfinished, so there is nothing to retry
     if outcome.state == DONE and not is_rerun:
         raise NOT_RETRYABLE.fresh()
-    queue = tasks.ledger.queues.get(task.queue)
+    queue = lifecycle.ledger.queues.get(task.queue)
     if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()
 
-    tasks.delete_end(task, outcome)
+    lifecycle.delete_outcome(task, outcome)
     response = TaskRetryResponse()
     if journal_head is not None:
         # Tell the caller whether the run has undone steps, and resume the run through an entry in its journal.
@@ -55,36 +56,36 @@ def retry(tasks: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> b
         entry = JournalEntry(kind=JournalEntry.RESUME, user=user)
         if is_rerun:
             entry.numbers.append(request.from_entry)
-        tasks.notify(id_, journal_head, entry, now)
-    _requeue(tasks, task, now)
+        lifecycle.append_and_wake(id_, journal_head, entry, now)
+    _requeue(lifecycle, task, now)
     return response.SerializeToString()
 
 
-def _requeue(tasks: Lifecycle, task: Task, now: int) -> None:
+def _requeue(lifecycle: Lifecycle, task: Task, now: int) -> None:
     """Return a retried task to its group and to its queue, with its unique key if that is free."""
     # A group that allows failures has counted this task as finished. Its final task (`then`) must wait for it again.
-    if task.then and tasks.counts_failure(task.id, task.then):
-        tasks.groups.one_retried(task.then)
+    if task.then and lifecycle.group_tolerates_failure(task.id, task.then):
+        lifecycle.groups.count_up(task.then)
 
     if task.unique_key:
-        if tasks.unique_key_owner(task) is None:
-            tasks.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
+        if lifecycle.unique_key_owner(task) is None:
+            lifecycle.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
         else:
             task.unique_key = ""  # another task owns the key now, and keeps it
 
-    waits_for_group = tasks.groups.left(task.id) is not None
+    waits_for_group = lifecycle.groups.pending_count(task.id) is not None
     if waits_for_group:
-        tasks.block(task)
+        lifecycle.wait_for_group(task)
     else:
-        tasks.offer(task, now, at=now)
+        lifecycle.enqueue_task(task, now, start_at=now)
 
 
 def _check_rerun(
-    tasks: Lifecycle, task: Task, outcome: TaskEnd | None, journal_head: JournalHead | None, from_entry: int
+    lifecycle: Lifecycle, task: Task, outcome: TaskEnd | None, journal_head: JournalHead | None, from_entry: int
 ) -> None:
     """Raise KvError unless the task is a workflow run that can run again from this entry of its journal."""
     if journal_head is None:
-        raise no_journal(tasks.rows, task.id).fresh()
+        raise no_journal(lifecycle.rows, task.id).fresh()
 
     has_dependents = task.HasField("parent") or is_in_group(task)
     if outcome is None:

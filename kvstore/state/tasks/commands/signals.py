@@ -5,19 +5,22 @@ from collections.abc import Sequence
 from kvstore.auth.table import Identity
 from kvstore.common.transactions import TASKS_MAX, AnyOp, signals_in
 from kvstore.errors import Code, KvError
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import id_to_change
 from kvstore.state.tasks.admission.permissions import refuse_change
-from kvstore.state.tasks.admission.quotas import check_new
+from kvstore.state.tasks.admission.quotas import admit_tasks
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import has_finished, is_dead_letter, no_journal, queue_of
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 
 
-def check(tasks: Lifecycle, group: WriteGroup, submitted: Sequence[Task], succeeded: bool, ops: list[AnyOp]) -> None:
+def prepare(
+    lifecycle: Lifecycle, group: WriteGroup, submitted: Sequence[Task], succeeded: bool, ops: list[AnyOp]
+) -> None:
     """Raise KvError unless all signals among `ops` can be sent. Also replaces their ids by the stored ids of the runs.
 
     `succeeded` says whether the txn's compares hold. Only then does the request create the `submitted` tasks, which may
@@ -26,8 +29,8 @@ def check(tasks: Lifecycle, group: WriteGroup, submitted: Sequence[Task], succee
     signals = signals_in(ops)
     if not signals:
         return
-    if tasks.has_index:
-        _resolve_ids(tasks, group, signals, submitted)
+    if lifecycle.level >= LEVEL_TASK_INDEX:
+        _resolve_ids(lifecycle, group, signals, submitted)
     if len(signals) > TASKS_MAX:  # waking a run costs about as much as creating a task
         raise KvError(Code.INVALID_ARGUMENT, f"kvstore: a transaction can send at most {TASKS_MAX} signals")
 
@@ -36,19 +39,21 @@ def check(tasks: Lifecycle, group: WriteGroup, submitted: Sequence[Task], succee
         by_run.setdefault(signal.id, []).append(signal)
     created: dict[str, Task] = {}
     if succeeded:
-        created = {task.id: task for task in tasks.new_among(submitted)}
+        created = {task.id: task for task in lifecycle.new_among(submitted)}
 
     for id_, run_signals in by_run.items():
         if id_ not in created:
-            head = _journal_to_signal(tasks, group, id_)
+            journal = _journal_to_signal(lifecycle, group, id_)
         elif created[id_].is_workflow:
-            head = JournalHead()
+            journal = JournalHead()
         else:
             raise NOT_A_RUN.fresh()
-        _check_room(id_, head, run_signals)
+        _check_room(id_, journal, run_signals)
 
 
-def _resolve_ids(tasks: Lifecycle, group: WriteGroup, signals: list[SignalRequest], submitted: Sequence[Task]) -> None:
+def _resolve_ids(
+    lifecycle: Lifecycle, group: WriteGroup, signals: list[SignalRequest], submitted: Sequence[Task]
+) -> None:
     """Replace the id in each signal by the stored id of the run that the user means. Raises KvError."""
     submitted_ids = {task.id for task in submitted}
     for signal in signals:
@@ -56,12 +61,12 @@ def _resolve_ids(tasks: Lifecycle, group: WriteGroup, signals: list[SignalReques
             continue
         # An explicit `is_exact=False` asks to refuse an id that matches runs in several queues.
         must_be_unique = signal.HasField("is_exact")
-        signal.id = id_to_change(tasks.rows, group.auth.table, group.user, signal.id, must_be_unique)
+        signal.id = id_to_change(lifecycle.rows, group.auth.table, group.user, signal.id, must_be_unique)
 
 
-def _check_room(id_: str, head: JournalHead, signals: list[SignalRequest]) -> None:
-    count = head.signals + len(signals)
-    size = head.signal_bytes + sum([signal.ByteSize() for signal in signals])
+def _check_room(id_: str, journal: JournalHead, signals: list[SignalRequest]) -> None:
+    count = journal.signals + len(signals)
+    size = journal.signal_bytes + sum([signal.ByteSize() for signal in signals])
     if count > SIGNALS_MAX or size > SIGNAL_BYTES_MAX:
         raise KvError(
             Code.FAILED_PRECONDITION,
@@ -70,9 +75,9 @@ def _check_room(id_: str, head: JournalHead, signals: list[SignalRequest]) -> No
         )
 
 
-def _journal_to_signal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
+def _journal_to_signal(lifecycle: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
     """Return the head of a journal to which the request's user may add a signal. Raises KvError."""
-    queue = queue_of(tasks.rows, id_)
+    queue = queue_of(lifecycle.rows, id_)
     if queue is None:
         raise KvError(Code.NOT_FOUND, f"kvstore: there is no such task: {id_[:256]}")
 
@@ -83,30 +88,30 @@ def _journal_to_signal(tasks: Lifecycle, group: WriteGroup, id_: str) -> Journal
         if error is not None:
             raise error.fresh()
 
-    head = tasks.journals.head(id_)
-    if head is None:
-        raise no_journal(tasks.rows, id_).fresh()
-    if has_finished(tasks.rows, id_) and not is_dead_letter(tasks.rows, id_):
+    journal = lifecycle.journals.head(id_)
+    if journal is None:
+        raise no_journal(lifecycle.rows, id_).fresh()
+    if has_finished(lifecycle.rows, id_) and not is_dead_letter(lifecycle.rows, id_):
         raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the run {id_} has finished, and takes no more signals")
 
     # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
-    if group.quotas is not None and not _is_suspended(tasks, id_):
-        check_new(tasks, group, [Task(queue=queue)])  # a signal is admitted if a new task would be
-    level7_quotas.hold_back(tasks, group, [queue], level7_quotas.RESERVE_SHARE)
-    return head
+    if group.quotas is not None and not _is_suspended(lifecycle, id_):
+        admit_tasks(lifecycle, group, [Task(queue=queue)])  # a signal is admitted if a new task would be
+    level7_quotas.throttle(lifecycle, group, [queue], level7_quotas.HARD_LIMIT_FACTOR)
+    return journal
 
 
-def _is_suspended(tasks: Lifecycle, id_: str) -> bool:
-    delivery = tasks.ledger.find(id_)
+def _is_suspended(lifecycle: Lifecycle, id_: str) -> bool:
+    delivery = lifecycle.ledger.find(id_)
     return delivery is not None and delivery.task.is_suspended
 
 
-def send(tasks: Lifecycle, group: WriteGroup, ops: list[AnyOp]) -> bool:
-    """Send the signals that `check` has accepted. Returns whether there were any."""
+def send(lifecycle: Lifecycle, group: WriteGroup, ops: list[AnyOp]) -> bool:
+    """Send the signals that `prepare` has accepted. Returns whether there were any."""
     signals = signals_in(ops)
     for signal in signals:
-        head = tasks.journals.head(signal.id)
-        if head is not None:  # None only for a new task of a group that was skipped as a whole
+        journal = lifecycle.journals.head(signal.id)
+        if journal is not None:  # None only for a new task of a group that was skipped as a whole
             entry = JournalEntry(kind=JournalEntry.SIGNAL, name=signal.name, data=signal.data, user=group.user)
-            tasks.notify(signal.id, head, entry, group.entry_time)
+            lifecycle.append_and_wake(signal.id, journal, entry, group.entry_time)
     return bool(signals)

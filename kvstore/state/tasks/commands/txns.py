@@ -9,7 +9,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
-from kvstore.state.tasks.admission.quotas import check_new
+from kvstore.state.tasks.admission.quotas import admit_tasks
 from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.txn import AppliedResult, txn
@@ -19,54 +19,57 @@ _TXN_TAG: Final = b"\x22"
 _KEYS_TXN_TAG: Final = b"\x7a"
 
 
-async def run_signals(tasks: Lifecycle, group: WriteGroup, request: AnyTxn, responds: bool) -> AppliedResult | KvError:
+async def run_signals(
+    lifecycle: Lifecycle, group: WriteGroup, request: AnyTxn, responds: bool
+) -> AppliedResult | KvError:
     """Run a txn that comes without tasks, but may send signals. Raises KvError."""
     no_tasks: Sequence[Task] = ()
-    outcome = await txn(group, request, responds, partial(signals.check, tasks, group, no_tasks))
-    if signals.send(tasks, group, outcome.ops):
-        tasks.match(group.entry_time)
+    outcome = await txn(group, request, responds, partial(signals.prepare, lifecycle, group, no_tasks))
+    if signals.send(lifecycle, group, outcome.ops):
+        lifecycle.assign_waiting(group.entry_time)
     return outcome.result
 
 
 async def run_txn(
-    tasks: Lifecycle,
+    lifecycle: Lifecycle,
     group: WriteGroup,
     request: TaskSubmitRequest | TaskCompleteRequest,
     responds: bool,
-    queue: str,
-    new: Sequence[Task],
+    completed_queue: str | None,
+    tasks_to_admit: Sequence[Task],
 ) -> tuple[bool, bytes | KvError, list[AnyOp]]:
-    """Run the request's txn, if any. `new` has the tasks for which the quotas of their queues must have room.
+    """Run the request's txn, if any. `tasks_to_admit` must fit in the quotas of their queues.
 
     Returns whether its compares held, the encoded txn field of the response, and the operations that have run. The
     caller passes those to `signals.send` once it has created the request's tasks.
 
-    `queue` is the queue of the task that the request completes, or "". `responds` says whether a response is needed.
+    `completed_queue` is the queue of the task that the request completes, if any.
+    `responds` says whether a response is needed.
     """
     txn_request = txn_of(request)
     if txn_request is None:
-        check_new(tasks, group, new)
+        admit_tasks(lifecycle, group, tasks_to_admit)
         return True, b"", []
 
-    check = partial(_check, tasks, group, request.tasks, new)
-    succeeded, result, ops = await txn(group, txn_request, responds, check, queue)
+    check = partial(_check, lifecycle, group, request.tasks, tasks_to_admit)
+    succeeded, result, ops = await txn(group, txn_request, responds, check, completed_queue)
     if isinstance(result, KvError):
         return succeeded, result, ops
     return succeeded, txn_field(request, result.body), ops
 
 
 def _check(
-    tasks: Lifecycle,
+    lifecycle: Lifecycle,
     group: WriteGroup,
     submitted: Sequence[Task],
-    new: Sequence[Task],
+    tasks_to_admit: Sequence[Task],
     succeeded: bool,
     ops: list[AnyOp],
 ) -> None:
     """Raise KvError if the tasks or the signals would be refused. The txn calls this before it writes anything."""
     if succeeded:
-        check_new(tasks, group, new)
-    signals.check(tasks, group, submitted, succeeded, ops)
+        admit_tasks(lifecycle, group, tasks_to_admit)
+    signals.prepare(lifecycle, group, submitted, succeeded, ops)
 
 
 def txn_field(request: TaskSubmitRequest | TaskCompleteRequest, body: bytes) -> bytes:

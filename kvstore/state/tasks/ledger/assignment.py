@@ -1,40 +1,40 @@
-"""Assigning tasks to workers. The ledger records which tasks wait and which worker holds which task.
+"""Assigning tasks to workers. The ledger records which tasks wait, and which worker runs which task.
 
-    offer --> waiting for a worker --> held under a fencing token --> settled: removed
-                 ^                             |
-                 +---- delayed until a time <--+ offered again
+    enqueue --> waiting for a worker --> running under a fencing token --> unassign: removed
+                   ^                             |
+                   +---- delayed until a time <--+ enqueued again
 
-An *item* (a task id) waits in a queue until a worker of that queue has spare capacity. Each assignment draws a new
-fencing token, and only the newest token can settle the item, so a worker that was presumed dead does no harm when it
-returns. After every request, `assign_waiting` assigns all it can, so workers never poll. If `set_limits` has
-stopped that early, `unblocked_queues` names the queues that need another request.
+A task waits in a queue until a worker of that queue has spare capacity. Each assignment draws a new fencing token, and
+only the newest token can end the attempt, so a worker that was presumed dead does no harm when it returns. After every
+request, `assign_waiting` assigns all tasks that can be assigned, so workers never poll. If a limit has stopped that
+early, `unblocked_queues` names the queues that need another request.
 
-Items may have an ordering key (`order`). Items with the same key are held one at a time, in order of arrival. Each item
-links to the next one, which is offered when its predecessor has finished.
+Tasks may have an ordering key (`order`). Tasks with the same key run one at a time, in order of arrival. Each task
+links to the next one, which is enqueued when its predecessor has finished.
 
 The ledger is deterministic: the caller passes the time as `now`, in nanoseconds, and provides the rows. Queues, workers
-and held items are also kept in memory. Only the first few waiting items of each queue are, so a backlog of millions
+and running tasks are also kept in memory. Only the first few waiting tasks of each queue are, so a backlog of millions
 costs no extra memory. Every member must make the same decisions, including one that has just restarted, so no decision
 may depend on what happens to be cached.
 
-    d ITEM                        -> Delivery
-    w QUEUE ~PRIORITY NUMBER      -> item             a waiting item: highest priority first, then oldest first
-    t TIME NUMBER                 -> KIND and item    a timer (timer_rows.py)
-    h ITEM                                            a worker holds the item
-    l ORDER                       -> item             the last item with this ordering key
+    d ID                          -> Delivery
+    w QUEUE ~PRIORITY NUMBER      -> ID               a waiting task: highest priority first, then oldest first
+    t TIME NUMBER                 -> KIND and ID      a timer (timer_rows.py)
+    h ID                                              the task is running
+    l ORDER                       -> ID               the last task with this ordering key
     o WORKER                      -> LedgerHolder
     q QUEUE                       -> LedgerQueue
     n                             -> LedgerTotals
 
-A Delivery is the record of one item. Two of its fields depend on the item's state:
+A Delivery is the record of one task. Two of its fields depend on the task's state:
 
                  `number`                   `at`
     waiting      its rank in the queue      0
     delayed      the number of its timer    when it becomes ready
-    held         its fencing token          when its run timeout (`hold_ms`) expires, or 0
+    running      its fencing token          when its run timeout (`hold_ms`) expires, or 0
 
-`holder` is the worker, or 0. `is_behind` says that the item waits for a predecessor with its ordering key, and
-`listing` locates its rows in the index of tasks (index.py).
+`item` is the task's id, and `holder` its worker. `is_behind` says that the task waits for a predecessor with its
+ordering key, and `listing` locates its rows in the index of tasks (index.py).
 """
 
 from collections.abc import Iterable
@@ -44,6 +44,7 @@ from typing import Final, final
 
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY, NO_TIMEOUT, NO_WORKER
 from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, is_run, write_rows
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
@@ -52,11 +53,11 @@ from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
 from raft.varint import varint
 
 DELIVERIES: Final = b"d"  # row prefixes
-HELD: Final = b"h"
+RUNNING_TASKS: Final = b"h"
 SHARE: Final = 10  # each queue may run this many tasks even when the global limit is reached
 
 TOTALS: Final = b"n"
-_LAST: Final = b"l"
+_LAST_OF_ORDERING_KEY: Final = b"l"
 _QUEUES: Final = b"q"
 _WORKERS: Final = b"o"
 _ID: Final = Struct(">q")
@@ -71,15 +72,15 @@ def _worker_row(worker: int) -> bytes:
 
 
 def _run_deadline(delivery: Delivery, now: int) -> int:
-    return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else 0
+    return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else NO_TIMEOUT
 
 
-def _set_holder(delivery: Delivery, worker: Worker, now: int) -> None:
-    """Give the item to a worker. Its run timeout begins now, unless the worker will report the start."""
+def _set_worker(delivery: Delivery, worker: Worker, now: int) -> None:
+    """Give the task to a worker. Its run timeout begins now, unless the worker will report the start."""
     delivery.holder = worker.id
     if worker.row.reports_starts:
         delivery.awaits_start = True
-        delivery.at = 0
+        delivery.at = NO_TIMEOUT
     else:
         delivery.at = _run_deadline(delivery, now)
 
@@ -89,19 +90,22 @@ class Ledger:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
         self._starts_left = _NO_LIMIT
-        self._held_max = _NO_LIMIT
+        self._running_max = _NO_LIMIT
         self.load()  # sets all other attributes; it runs again when a snapshot replaces the rows
 
     def set_limits(self, starts: int, running: int) -> None:
         """Allow at most `starts` more assignments. Once `running` tasks are running, cap each queue at SHARE tasks."""
         self._starts_left = starts
-        self._held_max = running
+        self._running_max = running
 
     def _is_within_running_limit(self, queue: Queue) -> bool:
-        return len(self.running) < self._held_max or queue.running < SHARE
+        return len(self.running) < self._running_max or queue.running < SHARE
 
     def _may_start(self, queue: Queue, now: int) -> bool:
-        """Whether the queue may assign an item now. Notes if only a global limit prevents it."""
+        """Whether the queue may assign a task now.
+
+        If only a global limit prevents it, remember that, so that `unblocked_queues` examines all queues.
+        """
         if not queue.is_open(now):
             return False
         if self._starts_left and self._is_within_running_limit(queue):
@@ -121,8 +125,8 @@ class Ledger:
         self.running: dict[int, Delivery] = {}  # by fencing token
         self.assigned: list[Delivery] = []  # the assignments since the caller last reset this list
         self.flushed_queues: set[str] = set()  # the queues whose rows were written since the caller last reset this
-        self._touched: dict[str, Queue] = {}  # queues that the request has changed
-        self._freed: dict[int, Worker] = {}  # workers that may have gained capacity in this request
+        self._edited_queues: dict[str, Queue] = {}  # queues that the request has changed
+        self._freed_workers: dict[int, Worker] = {}  # workers that may have gained capacity in this request
         self._dirty_queues: set[str] = set()  # the queues whose rows `flush` must write
         self._dirty_workers: set[int] = set()
         self._may_have_hit_limit = True  # whether a global limit (see `set_limits`) may have held back a task
@@ -145,9 +149,9 @@ class Ledger:
         for row, value in all_rows(self._rows, _WORKERS):
             (id_,) = _ID.unpack(row.removeprefix(_WORKERS))
             self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
-        for row, _ in all_rows(self._rows, HELD):
-            delivery = self.read(self._rows, row.removeprefix(HELD).decode())
-            assert delivery is not None, f"a held item has no delivery: {row!r}"
+        for row, _ in all_rows(self._rows, RUNNING_TASKS):
+            delivery = self.read(self._rows, row.removeprefix(RUNNING_TASKS).decode())
+            assert delivery is not None, f"a running task has no delivery: {row!r}"
             self.running[delivery.number] = delivery
             self.workers[delivery.holder].attempts[delivery.number] = delivery
             self._queue(delivery.queue).running += 1
@@ -164,20 +168,20 @@ class Ledger:
         return queue
 
     def next_number(self) -> int:
-        """Draw from the one counter that numbers fencing tokens, timers and waiting items."""
+        """Draw from the one counter that numbers fencing tokens, timers and waiting tasks."""
         number = self.totals.number = self.totals.number + 1
         return number
 
     @staticmethod
-    def read(rows: Rows, item: str) -> Delivery | None:
-        """Read an item's delivery from the rows, bypassing the state in memory."""
-        value = rows.get(DELIVERIES + item.encode())
+    def read(rows: Rows, task_id: str) -> Delivery | None:
+        """Read a task's delivery from the rows, bypassing the state in memory."""
+        value = rows.get(DELIVERIES + task_id.encode())
         return None if value is None else Delivery.FromString(value)
 
-    def find(self, item: str) -> Delivery | None:
-        """Return the delivery of an item, or None if the item is settled or unknown."""
-        delivery = self.read(self._rows, item)
-        if delivery is not None and delivery.holder:
+    def find(self, task_id: str) -> Delivery | None:
+        """Return the delivery of a task, or None if the task has left the ledger or is unknown."""
+        delivery = self.read(self._rows, task_id)
+        if delivery is not None and delivery.holder != NO_WORKER:
             return self.running[delivery.number]
         return delivery
 
@@ -185,30 +189,30 @@ class Ledger:
         """Store a delivery whose fields have changed."""
         self._rows.put(DELIVERIES + delivery.item.encode(), delivery.SerializeToString())
 
-    def _index(self, delivery: Delivery, state: int, value: bytes | None) -> None:
+    def _update_index(self, delivery: Delivery, state: int, value: bytes | None) -> None:
         if listing := delivery.listing:
             write_rows(self._rows, listing, delivery.queue, delivery.item, state, value)
 
-    # -- waiting items -------------------------------------------------------------------------------
+    # -- waiting tasks -------------------------------------------------------------------------------
 
     def enqueue(self, delivery: Delivery, now: int) -> None:
-        """Enqueue the item. It is assigned as soon as a worker has capacity, but not before `delivery.at`."""
-        queue = self._touch(delivery.queue)
+        """Enqueue the task. It is assigned as soon as a worker has capacity, but not before `delivery.at`."""
+        queue = self._mark_edited(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
             delivery.is_behind = False
-        delivery.holder = 0
+        delivery.holder = NO_WORKER
         delivery.awaits_start = False
         number = delivery.number = self.next_number()
 
         if delivery.at > now:
             queue.row.delayed += 1
             self._rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
-            self._index(delivery, DELAYED, PRESENT)
+            self._update_index(delivery, DELAYED, PRESENT)
             self.write(delivery)
             return
 
-        delivery.at = 0
+        delivery.at = NO_DELAY
         delivery.since = now
         if delivery.HasField("task") and delivery.task.is_suspended:
             delivery.task.is_suspended = False
@@ -223,110 +227,112 @@ class Ledger:
         write_rows(self._rows, delivery.listing, queue.name, delivery.item, WAITING, PRESENT)
         self.write(delivery)
 
-    def enqueue_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
-        """Enqueue new items whose only option is a run timeout. This is a faster equivalent of calling `enqueue`."""
-        queue = self._touch(name)
+    def enqueue_new(self, name: str, task_ids: list[str], run_timeout_ms: int, now: int) -> None:
+        """Enqueue new tasks whose only option is a run timeout. This is a faster equivalent of calling `enqueue`."""
+        queue = self._mark_edited(name)
         has_limits = bool(queue.row.rate or queue.row.concurrency)
         assigned = 0
         if not has_limits and not queue.row.waiting and queue.is_open(now):
-            assigned = self._assign_new(queue, items, hold_ms, now)
-        for item in items[assigned:]:
-            self.enqueue(Delivery(queue=name, item=item, hold_ms=hold_ms), now)
+            assigned = self._assign_new(queue, task_ids, run_timeout_ms, now)
+        for task_id in task_ids[assigned:]:
+            self.enqueue(Delivery(queue=name, item=task_id, hold_ms=run_timeout_ms), now)
 
-    def _assign_new(self, queue: Queue, items: list[str], hold_ms: int, now: int) -> int:
-        """Assign new items while workers have capacity, and return how many were assigned.
+    def _assign_new(self, queue: Queue, task_ids: list[str], run_timeout_ms: int, now: int) -> int:
+        """Assign new tasks while workers have capacity, and return how many were assigned.
 
         Each Delivery is encoded by hand and then parsed, which is much faster than setting its fields one by one.
         """
-        head = Delivery(queue=queue.name).SerializeToString()
+        leading_fields = Delivery(queue=queue.name).SerializeToString()
         token = self.totals.number
         count = 0
-        tails: dict[int, bytes] = {}  # by worker: the encoded fields after `number`
-        for item in items:
+        trailing_fields: dict[int, bytes] = {}  # by worker: the encoded fields after `number`
+        for task_id in task_ids:
             worker = self._next_worker(queue)
             if worker is None:
                 break
             if not self._starts_left or not self._is_within_running_limit(queue):
                 break
-            if worker.id not in tails:
-                tail = Delivery(hold_ms=hold_ms, since=now)
-                _set_holder(tail, worker, now)
-                tails[worker.id] = tail.SerializeToString()
-            token += 2  # `enqueue` uses two numbers per item, so do the same
+            if worker.id not in trailing_fields:
+                trailing = Delivery(hold_ms=run_timeout_ms, since=now)
+                _set_worker(trailing, worker, now)
+                trailing_fields[worker.id] = trailing.SerializeToString()
+            token += 2  # like `enqueue`, which draws a rank in the queue and then a fencing token
             count += 1
-            id_ = item.encode()
-            encoded = b"".join([head, field(_ITEM_TAG, id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
-            self._hold(Delivery.FromString(encoded), encoded, id_, token, queue, worker)
+            id_ = task_id.encode()
+            encoded = b"".join(
+                [leading_fields, field(_ITEM_TAG, id_), _FIRST_ATTEMPT, varint(token), trailing_fields[worker.id]]
+            )
+            self._record_assignment(Delivery.FromString(encoded), encoded, id_, token, queue, worker)
         if count:
             self.totals.number = queue.row.served = token
         return count
 
     def enqueue_in_order(self, delivery: Delivery, now: int) -> None:
-        """Offer the item once all earlier items with the same ordering key have finished."""
-        last = self._rows.get(_LAST + delivery.order)
-        self._rows.put(_LAST + delivery.order, delivery.item.encode())
-        if last is None:
+        """Enqueue the task once all earlier tasks with the same ordering key have finished."""
+        last_task_id = self._rows.get(_LAST_OF_ORDERING_KEY + delivery.order)
+        self._rows.put(_LAST_OF_ORDERING_KEY + delivery.order, delivery.item.encode())
+        if last_task_id is None:
             self.enqueue(delivery, now)
             return
 
-        predecessor = self.find(last.decode())
-        assert predecessor is not None, f"the last item of an ordering key has no delivery: {last!r}"
+        predecessor = self.find(last_task_id.decode())
+        assert predecessor is not None, f"the last task of an ordering key has no delivery: {last_task_id!r}"
         predecessor.next = delivery.item
         self.write(predecessor)
-        self._touch(delivery.queue).row.behind += 1
+        self._mark_edited(delivery.queue).row.behind += 1
         delivery.is_behind = True
         self.write(delivery)
 
-    def last_in_line(self, order: bytes) -> str | None:
-        """Return the last unfinished item with this ordering key, if there is one."""
-        last = self._rows.get(_LAST + order)
-        return None if last is None else last.decode()
+    def last_in_line(self, ordering_key: bytes) -> str | None:
+        """Return the last unfinished task with this ordering key, if there is one."""
+        last_task_id = self._rows.get(_LAST_OF_ORDERING_KEY + ordering_key)
+        return None if last_task_id is None else last_task_id.decode()
 
     def pass_to_successor(self, finished: Delivery) -> Delivery | None:
-        """Return the successor of a finished item with an ordering key. The caller offers or withdraws it."""
+        """Return the successor of a finished task with an ordering key. The caller enqueues or withdraws it."""
         if not finished.next:
-            self._rows.put(_LAST + finished.order, None)
+            self._rows.put(_LAST_OF_ORDERING_KEY + finished.order, None)
             return None
         successor = self.read(self._rows, finished.next)
-        assert successor is not None, f"the next item has no delivery: {finished.next}"
+        assert successor is not None, f"the next task has no delivery: {finished.next}"
         return successor
 
     def withdraw(self, delivery: Delivery) -> None:
-        """Remove a waiting or delayed item. An item with an ordering key must have no unfinished predecessor."""
-        queue = self._touch(delivery.queue)
+        """Remove a waiting or delayed task. A task with an ordering key must have no unfinished predecessor."""
+        queue = self._mark_edited(delivery.queue)
         if delivery.is_behind:
             queue.row.behind -= 1
-        elif delivery.at:
+        elif delivery.at != NO_DELAY:
             queue.row.delayed -= 1
             self._rows.drop(timer_row(delivery.at, delivery.number))
-            self._index(delivery, DELAYED, ABSENT)
+            self._update_index(delivery, DELAYED, ABSENT)
         else:
             queue.remove_waiting(self._rows, delivery)
-            self._index(delivery, WAITING, ABSENT)
+            self._update_index(delivery, WAITING, ABSENT)
         self._rows.put(DELIVERIES + delivery.item.encode(), None)
 
-    def enqueue_delayed(self, timer: bytes, item: str, now: int) -> None:
-        """Offer a delayed item whose DELIVERY timer has fired. The caller has dropped the timer."""
-        delivery = self.read(self._rows, item)
-        if delivery is None or delivery.holder:
+    def enqueue_delayed(self, timer: bytes, task_id: str, now: int) -> None:
+        """Enqueue a delayed task whose DELIVERY timer has fired. The caller has dropped the timer."""
+        delivery = self.read(self._rows, task_id)
+        if delivery is None or delivery.holder != NO_WORKER:
             return
         if timer != timer_row(delivery.at, delivery.number):
-            return  # the item has been offered again since the timer was set
-        self._touch(delivery.queue).row.delayed -= 1
-        self._index(delivery, DELAYED, ABSENT)
+            return  # the task has been enqueued again since the timer was set
+        self._mark_edited(delivery.queue).row.delayed -= 1
+        self._update_index(delivery, DELAYED, ABSENT)
         self.enqueue(delivery, now)
 
     def waiting_since(self, queue: Queue) -> int:
-        """Return the time at which the queue's next item began to wait, or 0 if no item is waiting."""
+        """Return the time at which the queue's next task began to wait, or 0 if no task is waiting."""
         if not queue.row.waiting:
             return 0
         delivery = self.read(self._rows, queue.first_waiting(self._rows))
         return 0 if delivery is None else delivery.since
 
     def first_waiting(self, queue: Queue) -> Delivery:
-        """Return the item that will be assigned next. The queue must have a waiting item."""
+        """Return the task that will be assigned next. The queue must have a waiting task."""
         delivery = self.read(self._rows, queue.first_waiting(self._rows))
-        assert delivery is not None, f"a waiting item of {queue.name} has no delivery"
+        assert delivery is not None, f"a waiting task of {queue.name} has no delivery"
         return delivery
 
     # -- workers -------------------------------------------------------------------------------------
@@ -340,7 +346,7 @@ class Ledger:
         if worker is None:
             worker = self.workers[id_] = Worker(id_, LedgerHolder(last=self.next_number()))
         for name in worker.queues:
-            self._touch(name).worker_count -= 1
+            self._mark_edited(name).worker_count -= 1
 
         before = worker.row
         worker.row = LedgerHolder(
@@ -353,22 +359,22 @@ class Ledger:
         worker.queues = tuple(worker.row.queues)
         worker.capacity = capacity
         for name in worker.queues:
-            self._touch(name).worker_count += 1
+            self._mark_edited(name).worker_count += 1
         self._mark_freed(worker)
 
     def remove_worker(self, id_: int) -> list[Delivery]:
-        """Remove a worker. Settles and returns the items that it held."""
+        """Remove a worker. Unassigns and returns the tasks that it was running."""
         worker = self.workers[id_]
         deliveries = [self.unassign(token) for token in sorted(worker.attempts)]
         for name in worker.queues:
-            self._touch(name).worker_count -= 1
+            self._mark_edited(name).worker_count -= 1
         del self.workers[id_]
-        self._freed.pop(id_, None)
+        self._freed_workers.pop(id_, None)
         self._dirty_workers.add(id_)
         return deliveries
 
     def start(self, token: int, now: int) -> None:
-        """Note that the worker has started an assigned item, and start the item's run timeout."""
+        """Note that the worker has started an assigned task, and start the task's run timeout."""
         delivery = self.running.get(token)
         if delivery is not None and delivery.awaits_start:
             delivery.awaits_start = False
@@ -376,25 +382,25 @@ class Ledger:
             self.write(delivery)
 
     def unassign(self, token: int) -> Delivery:
-        """Take an item back from its worker. The item leaves the ledger unless it is offered again."""
+        """Take a task back from its worker. The task leaves the ledger unless it is enqueued again."""
         delivery = self.running.pop(token)
         worker = self.workers[delivery.holder]
         del worker.attempts[token]
         self._mark_freed(worker)
-        self._touch(delivery.queue).running -= 1
-        item = delivery.item.encode()
-        self._rows.put(HELD + item, None)
-        self._rows.put(DELIVERIES + item, None)
+        self._mark_edited(delivery.queue).running -= 1
+        task_id = delivery.item.encode()
+        self._rows.put(RUNNING_TASKS + task_id, None)
+        self._rows.put(DELIVERIES + task_id, None)
         return delivery
 
     def _mark_freed(self, worker: Worker) -> None:
-        self._freed[worker.id] = worker
+        self._freed_workers[worker.id] = worker
         self._dirty_workers.add(worker.id)
         self._add_to_free_lists(worker)
 
     def overdue(self, now: int) -> list[int]:
         """Return the tokens of the attempts whose run timeout has expired."""
-        return [token for token, delivery in self.running.items() if 0 < delivery.at <= now]
+        return [token for token, delivery in self.running.items() if NO_TIMEOUT < delivery.at <= now]
 
     def unblocked_queues(self, now: int) -> list[str]:
         """Return the queues that were blocked by a rate limit or a global limit but can now assign a task."""
@@ -415,19 +421,21 @@ class Ledger:
             is_resumed_run = is_run(listing) and delivery.started != 0
             if not is_resumed_run:
                 delivery.started = now
-        _set_holder(delivery, worker, now)
+        _set_worker(delivery, worker, now)
         if queue.row.rate:
             # `next` is the time at which the rate limit allows the next start.
             queue.row.next = max(queue.row.next, now) + queue.interval
-        self._hold(delivery, delivery.SerializeToString(), delivery.item.encode(), token, queue, worker)
+        self._record_assignment(delivery, delivery.SerializeToString(), delivery.item.encode(), token, queue, worker)
 
-    def _hold(self, delivery: Delivery, encoded: bytes, item: bytes, token: int, queue: Queue, worker: Worker) -> None:
+    def _record_assignment(
+        self, delivery: Delivery, encoded: bytes, task_id: bytes, token: int, queue: Queue, worker: Worker
+    ) -> None:
         """Record an assignment, in memory and in the rows. `encoded` is the serialized `delivery`."""
         self._starts_left -= 1
         self.running[token] = worker.attempts[token] = delivery
-        self._rows.put(HELD + item, b"")
-        self._rows.put(DELIVERIES + item, encoded)
-        worker.last = token
+        self._rows.put(RUNNING_TASKS + task_id, b"")
+        self._rows.put(DELIVERIES + task_id, encoded)
+        worker.last_token = token
         self._dirty_workers.add(worker.id)
         queue.running += 1
         self.assigned.append(delivery)
@@ -436,30 +444,30 @@ class Ledger:
 
     def edit_queue(self, name: str) -> LedgerQueue:
         """Mark a queue as changed, so that `assign_waiting` examines it, and return its row."""
-        return self._touch(name).row
+        return self._mark_edited(name).row
 
-    def set_subscription(self, name: str, source: Subscription | None) -> None:
+    def set_subscription(self, name: str, subscription: Subscription | None) -> None:
         """Set or remove the subscription that fills a queue. The ledger only stores it."""
-        row = self._touch(name).row
+        row = self._mark_edited(name).row
         self.changed_subscriptions.add(name)
-        if source is None:
+        if subscription is None:
             row.ClearField("source")
             self.subscriptions.pop(name, None)
         else:
-            row.source.CopyFrom(source)
+            row.source.CopyFrom(subscription)
             self.subscriptions[name] = row.source
 
     def assign_waiting(self, now: int) -> None:
-        """Assign waiting items to workers with spare capacity. Call this at the end of each request."""
-        for worker in self._freed.values():
+        """Assign waiting tasks to workers with spare capacity. Call this at the end of each request."""
+        for worker in self._freed_workers.values():
             while worker.has_room:
                 queue = self._next_queue(worker, now)
                 if queue is None:
                     break
                 self._assign_first(queue, worker, now)
 
-        for name, queue in self._touched.items():
-            while queue.free and queue.row.waiting:
+        for name, queue in self._edited_queues.items():
+            while queue.free_workers and queue.row.waiting:
                 free_worker = self._next_worker(queue)
                 if free_worker is None or not self._may_start(queue, now):
                     break
@@ -471,8 +479,8 @@ class Ledger:
             if not queue.worker_count and queue.is_unused:
                 del self.queues[name]
             self._dirty_queues.add(name)
-        self._touched = {}
-        self._freed = {}
+        self._edited_queues = {}
+        self._freed_workers = {}
 
     def remove_unused(self) -> None:
         """Remove the rows of unused queues. Earlier versions left such rows behind, on some members only."""
@@ -481,15 +489,15 @@ class Ledger:
             self._dirty_queues.add(name)
 
     def _assign_first(self, queue: Queue, worker: Worker, now: int) -> None:
-        item = queue.take_waiting(self._rows)
-        delivery = self.read(self._rows, item)
-        assert delivery is not None, f"a waiting item has no delivery: {item}"
-        self._touched[queue.name] = queue
-        write_rows(self._rows, delivery.listing, queue.name, item, WAITING, ABSENT)
+        task_id = queue.take_waiting(self._rows)
+        delivery = self.read(self._rows, task_id)
+        assert delivery is not None, f"a waiting task has no delivery: {task_id}"
+        self._edited_queues[queue.name] = queue
+        write_rows(self._rows, delivery.listing, queue.name, task_id, WAITING, ABSENT)
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
-        """Return the least recently served of the worker's queues that can start an item."""
+        """Return the least recently served of the worker's queues that can start a task."""
         best: Queue | None = None
         for name in worker.queues:
             queue = self.queues[name]
@@ -505,27 +513,27 @@ class Ledger:
         if worker.has_room:
             for name in worker.queues:
                 queue = self.queues[name]
-                if worker.id not in queue.listed:
-                    queue.listed.add(worker.id)
-                    heappush(queue.free, (worker.last, worker.id))
+                if worker.id not in queue.free_worker_ids:
+                    queue.free_worker_ids.add(worker.id)
+                    heappush(queue.free_workers, (worker.last_token, worker.id))
 
     def _next_worker(self, queue: Queue) -> Worker | None:
         """Return the queue's worker that has gone longest without an assignment, among those with spare capacity."""
-        free = queue.free
+        free = queue.free_workers
         while free:
-            last, id_ = free[0]
+            last_token, id_ = free[0]
             worker = self.workers.get(id_)
             if worker is None or not worker.has_room or queue.name not in worker.queues:
                 heappop(free)
-                queue.listed.discard(id_)
-            elif worker.last != last:
-                heapreplace(free, (worker.last, id_))
+                queue.free_worker_ids.discard(id_)
+            elif worker.last_token != last_token:
+                heapreplace(free, (worker.last_token, id_))
             else:
                 return worker
         return None
 
-    def _touch(self, name: str) -> Queue:
-        queue = self._touched[name] = self.queues.get(name) or self._queue(name)
+    def _mark_edited(self, name: str) -> Queue:
+        queue = self._edited_queues[name] = self.queues.get(name) or self._queue(name)
         return queue
 
     # -- rows ----------------------------------------------------------------------------------------

@@ -8,36 +8,36 @@ from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue
 from kvstore.state.tasks.ledger.storage import Rows
 from kvstore.state.tasks.timer_rows import SECOND
 
-WINDOW: Final = 256  # how many of a queue's waiting items are read into memory at once
+WINDOW: Final = 256  # how many of a queue's waiting tasks are read into memory at once
 
-_RANK: Final = Struct(">BQ")  # ends a waiting item's row key: the inverted priority, and its arrival number
+_RANK: Final = Struct(">BQ")  # ends a waiting task's row key: the inverted priority, and its arrival number
 _PRIORITY_MAX: Final = 255
 # Lower rates, which old log entries may contain, are raised to this one so that `interval` does not overflow.
 _RATE_MIN: Final = 1e-9
 
 
 def _waiting_rows(queue: str) -> bytes:
-    """Return the prefix of the rows of a queue's waiting items: "w", the length of its name, and the name."""
+    """Return the prefix of the rows of a queue's waiting tasks: "w", the length of its name, and the name."""
     name = queue.encode()
     return b"w" + bytes((len(name),)) + name
 
 
 @final
 class Queue:
-    """The state of a queue: its stored row, a cache of its first waiting items, and its available workers."""
+    """The state of a queue: its stored row, a cache of its first waiting tasks, and its available workers."""
 
     __slots__ = (
-        "bound",
+        "cached_waiting",
         "completed",
         "failed",
-        "free",
-        "listed",
-        "low",
+        "free_worker_ids",
+        "free_workers",
         "name",
         "row",
         "running",
         "submitted",
-        "window",
+        "uncached_from",
+        "waiting_prefix",
         "worker_count",
     )
 
@@ -52,60 +52,60 @@ class Queue:
         self.completed = 0
         self.failed = 0
 
-        self.low = _waiting_rows(name)  # the prefix of the rows of waiting items
-        self.window: list[tuple[bytes, bytes]] = []  # caches the first waiting items as (row, item), in order
-        # The row key at which the uncached waiting items begin, or None if `window` holds them all.
-        self.bound: bytes | None = self.low if row.waiting else None
+        self.waiting_prefix = _waiting_rows(name)  # the prefix of the rows of waiting tasks
+        self.cached_waiting: list[tuple[bytes, bytes]] = []  # the first waiting tasks as (row key, id), in order
+        # The row key at which the uncached waiting tasks begin, or None if `cached_waiting` holds them all.
+        self.uncached_from: bytes | None = self.waiting_prefix if row.waiting else None
 
         # A min-heap of (last fencing token, worker id), so the worker that has been idle longest is on top. It holds
         # every worker with spare capacity, and possibly others. Stale entries are corrected when they reach the top.
-        self.free: list[tuple[int, int]] = []
-        self.listed: set[int] = set()  # the workers in `free`
+        self.free_workers: list[tuple[int, int]] = []
+        self.free_worker_ids: set[int] = set()  # the workers in `free_workers`
 
     def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
-        row = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
-        item = delivery.item.encode()
-        rows.put(row, item)
+        row_key = self.waiting_prefix + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
+        task_id = delivery.item.encode()
+        rows.put(row_key, task_id)
         self.row.waiting += 1
-        if self.bound is None or row < self.bound:
-            insort(self.window, (row, item))
-            if len(self.window) > 2 * WINDOW:
-                self.bound, _ = self.window[WINDOW]
-                del self.window[WINDOW:]
+        if self.uncached_from is None or row_key < self.uncached_from:
+            insort(self.cached_waiting, (row_key, task_id))
+            if len(self.cached_waiting) > 2 * WINDOW:
+                self.uncached_from, _ = self.cached_waiting[WINDOW]
+                del self.cached_waiting[WINDOW:]
 
     def remove_waiting(self, rows: Rows, delivery: Delivery) -> None:
-        row = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
-        rows.drop(row)
+        row_key = self.waiting_prefix + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
+        rows.drop(row_key)
         self.row.waiting -= 1
-        position = bisect_left(self.window, (row, b""))
-        if position < len(self.window) and self.window[position][0] == row:
-            del self.window[position]
+        position = bisect_left(self.cached_waiting, (row_key, b""))
+        if position < len(self.cached_waiting) and self.cached_waiting[position][0] == row_key:
+            del self.cached_waiting[position]
 
     def first_waiting(self, rows: Rows) -> str:
-        """Return the item that will be assigned next. There must be one."""
-        if not self.window:
+        """Return the id of the task that will be assigned next. There must be one."""
+        if not self.cached_waiting:
             self._read_window(rows)
-        _, item = self.window[0]
-        return item.decode()
+        _, task_id = self.cached_waiting[0]
+        return task_id.decode()
 
     def take_waiting(self, rows: Rows) -> str:
-        """Like `first_waiting`, but also removes the item."""
-        if not self.window:
+        """Like `first_waiting`, but also removes the task."""
+        if not self.cached_waiting:
             self._read_window(rows)
-        row, item = self.window.pop(0)
-        rows.drop(row)
+        row_key, task_id = self.cached_waiting.pop(0)
+        rows.drop(row_key)
         self.row.waiting -= 1
-        return item.decode()
+        return task_id.decode()
 
     def _read_window(self, rows: Rows) -> None:
-        assert self.bound is not None, f"queue {self.name} has lost its waiting items"
-        after_all_ranks = self.low + b"\xff" * (_RANK.size + 1)
-        self.window = rows.scan(self.bound, after_all_ranks, WINDOW)
-        if len(self.window) == WINDOW:
-            last_row, _ = self.window[-1]
-            self.bound = last_row + b"\0"
+        assert self.uncached_from is not None, f"queue {self.name} has lost its waiting tasks"
+        after_all_ranks = self.waiting_prefix + b"\xff" * (_RANK.size + 1)
+        self.cached_waiting = rows.scan(self.uncached_from, after_all_ranks, WINDOW)
+        if len(self.cached_waiting) == WINDOW:
+            last_row, _ = self.cached_waiting[-1]
+            self.uncached_from = last_row + b"\0"
         else:
-            self.bound = None
+            self.uncached_from = None
 
     def is_open(self, now: int) -> bool:
         """Whether another attempt may start: the queue is not paused, and is within its concurrency and rate limits."""
@@ -126,6 +126,10 @@ class Queue:
         return int(SECOND / (rate if rate > _RATE_MIN else _RATE_MIN))  # NaN counts as the minimum
 
     @property
+    def unfinished_count(self) -> int:
+        return self.row.waiting + self.row.behind + self.row.delayed + self.running
+
+    @property
     def is_unused(self) -> bool:
         """Whether the queue has no tasks, workers or settings, so that it can be removed."""
         row = self.row
@@ -139,21 +143,21 @@ class Queue:
 
 @final
 class Worker:
-    """The state of a worker: its stored row, and the items that it holds."""
+    """The state of a worker: its stored row, and the tasks that it runs."""
 
-    __slots__ = ("attempts", "capacity", "id", "last", "queues", "row")
+    __slots__ = ("attempts", "capacity", "id", "last_token", "queues", "row")
 
     def __init__(self, id_: int, row: LedgerHolder) -> None:
         self.id = id_
         self.attempts: dict[int, Delivery] = {}  # by token
         self.row = row
-        # Copies of the row's fields, because protobuf fields are slow to read. `encode` copies `last` back to the row.
+        # Copies of the row's fields, because protobuf fields are slow to read. `encode` copies `last_token` back.
         self.queues = tuple(row.queues)
         self.capacity = row.capacity
-        self.last = row.last  # the fencing token of the worker's latest assignment
+        self.last_token = row.last  # the fencing token of the worker's latest assignment
 
     def encode(self) -> bytes:
-        self.row.last = self.last
+        self.row.last = self.last_token
         return self.row.SerializeToString()
 
     @property
@@ -162,5 +166,5 @@ class Worker:
 
     @property
     def all_queues(self) -> list[str]:
-        """The queues that the worker is registered for, and the queues of the items that it holds."""
+        """The queues that the worker is registered for, and the queues of the tasks that it runs."""
         return [*self.queues, *[delivery.queue for delivery in self.attempts.values()]]

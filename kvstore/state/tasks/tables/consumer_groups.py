@@ -2,7 +2,7 @@
 
     a key changes --> the leader finds it (services/topics/dispatch.py) --> TasksFeed --> a task --> a consumer
 
-The queue's `source` has the subscribed keys and the offset (a Place) up to which their changes are enqueued. A dispatch
+The subscription has the subscribed keys and the offset (a Place) up to which their changes are enqueued. A dispatch
 adds tasks and advances the offset atomically, and is refused unless it starts at the current offset. So each change
 becomes exactly one task, even if the leader changes. The change itself stays in the history, and the task's id contains
 its offset.
@@ -51,34 +51,34 @@ def start_of(request: TaskSetSubscriptionRequest, revision: int) -> Place:
     return Place(revision=max(request.from_revision - 1, 0), sub=END_OF_REVISION)
 
 
-def options_of(source: Subscription) -> Subscription:
-    """Return a Subscription that holds only those OPTIONS that are set in `source`."""
+def options_of(subscription: Subscription) -> Subscription:
+    """Return a Subscription that holds only those OPTIONS that are set in `subscription`."""
     options = Subscription()
     for option in OPTIONS:
-        if source.HasField(option):
-            setattr(options, option, getattr(source, option))
+        if subscription.HasField(option):
+            setattr(options, option, getattr(subscription, option))
     return options
 
 
 def updated(existing: Subscription | None, requested: Subscription) -> Subscription:
     """Return a copy of the subscription, updated with the keys and options that the request sets."""
-    source = Subscription(name=requested.name)
+    subscription = Subscription(name=requested.name)
     if existing is not None:
-        source.CopyFrom(existing)
+        subscription.CopyFrom(existing)
 
     if requested.key:
-        old_keys = (source.key, source.range_end, source.pattern)
+        old_keys = (subscription.key, subscription.range_end, subscription.pattern)
         new_keys = (requested.key, requested.range_end, requested.pattern)
         if new_keys != old_keys:
-            source.ClearField("checked")  # the leader's last scan for unread messages was for the old keys
-        source.key, source.range_end, source.pattern = new_keys
-        source.kind = requested.kind
+            subscription.ClearField("checked")  # the leader's last scan for unread messages was for the old keys
+        subscription.key, subscription.range_end, subscription.pattern = new_keys
+        subscription.kind = requested.kind
 
-    source.MergeFrom(options_of(requested))
+    subscription.MergeFrom(options_of(requested))
     for option in OPTIONS:
-        if option.endswith("_ms") and not getattr(source, option):
-            source.ClearField(option)  # older members do not store a zero, and all must store the same bytes
-    return source
+        if option.endswith("_ms") and not getattr(subscription, option):
+            subscription.ClearField(option)  # older members do not store a zero, and all must store the same bytes
+    return subscription
 
 
 def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, revision: int) -> None:
@@ -101,8 +101,8 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
     ledger.set_subscription(SUBSCRIPTION_QUEUE + requested.name, requested)
 
 
-def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
-    return source.key, source.range_end, source.pattern, source.kind
+def keys_of(subscription: Subscription) -> tuple[bytes, bytes, str, int]:
+    return subscription.key, subscription.range_end, subscription.pattern, subscription.kind
 
 
 def next_revision(offset: Place) -> int:
@@ -114,25 +114,25 @@ def next_revision(offset: Place) -> int:
 
 def advance_offset(ledger: Ledger, dispatch: TasksFeed) -> Task:
     """Advance a consumer group's offset, and return the template for its new tasks. Raises KvError."""
-    source = ledger.subscriptions.get(dispatch.queue)
-    if source is None or source.id != dispatch.id or source.place != dispatch.after:
+    subscription = ledger.subscriptions.get(dispatch.queue)
+    if subscription is None or subscription.id != dispatch.id or subscription.place != dispatch.after:
         raise OFFSET_ADVANCED.fresh()
     ledger.edit_queue(dispatch.queue)
-    source.place.CopyFrom(dispatch.place)
+    subscription.place.CopyFrom(dispatch.place)
     if dispatch.missed_revision:
-        source.missed_revision = dispatch.missed_revision
-    return message_template(source)
+        subscription.missed_revision = dispatch.missed_revision
+    return message_template(subscription)
 
 
-def message_template(source: Subscription) -> Task:
+def message_template(subscription: Subscription) -> Task:
     """Return a template for the tasks of a subscription's messages. The template's id is the prefix of their ids."""
     return Task(
-        id=f"{source.name}/{source.id}/",
-        queue=SUBSCRIPTION_QUEUE + source.name,
-        backoff_ms=source.backoff_ms,
-        backoff_max_ms=source.backoff_max_ms,
-        run_timeout_ms=source.run_timeout_ms,
-        retries=source.retries if source.HasField("retries") else None,
+        id=f"{subscription.name}/{subscription.id}/",
+        queue=SUBSCRIPTION_QUEUE + subscription.name,
+        backoff_ms=subscription.backoff_ms,
+        backoff_max_ms=subscription.backoff_max_ms,
+        run_timeout_ms=subscription.run_timeout_ms,
+        retries=subscription.retries if subscription.HasField("retries") else None,
     )
 
 

@@ -44,8 +44,8 @@ class Groups:
     def check(self, tasks: Sequence[Task]) -> None:
         """Raise KvError unless each task's `then` names the final task of a group that is new or still incomplete."""
         new = {task.id for task in tasks if task.waits_for}
-        for then in {task.then for task in tasks if task.then}:
-            if then not in new and self.left(then) is None:
+        for final_task_id in {task.then for task in tasks if task.then}:
+            if final_task_id not in new and self.pending_count(final_task_id) is None:
                 raise NO_GROUP.fresh()
 
     def open(self, task: Task, serial: str) -> None:
@@ -55,29 +55,29 @@ class Groups:
         value = self._rows.get(GROUPS + id_.encode()) or b""
         return value[_COUNT.size :].decode()
 
-    def _set_left(self, id_: str, left: int) -> None:
+    def _set_pending_count(self, id_: str, pending: int) -> None:
         row = GROUPS + id_.encode()
-        if left > 0:
-            self._rows.put(row, _COUNT.pack(left) + self.serial(id_).encode())
+        if pending > 0:
+            self._rows.put(row, _COUNT.pack(pending) + self.serial(id_).encode())
         else:
             self._rows.put(row, None)
 
-    def left(self, id_: str) -> int | None:
+    def pending_count(self, id_: str) -> int | None:
         """Return how many tasks of its group the task `id_` still waits for, or None if it is not waiting."""
         value = self._rows.get(GROUPS + id_.encode())
         return None if value is None else int(_COUNT.unpack_from(value)[0])
 
-    def one_done(self, id_: str) -> bool:
+    def count_down(self, id_: str) -> bool:
         """Count one completed task of the group. Returns True if no more are outstanding."""
-        left = self.left(id_)
-        if left is None:
+        pending = self.pending_count(id_)
+        if pending is None:
             return False
-        self._set_left(id_, left - 1)
-        return left == 1
+        self._set_pending_count(id_, pending - 1)
+        return pending == 1
 
-    def one_retried(self, id_: str) -> None:
+    def count_up(self, id_: str) -> None:
         """Make a final task wait for one more task. Call it when a task that was counted as finished is retried."""
-        self._set_left(id_, (self.left(id_) or 0) + 1)
+        self._set_pending_count(id_, (self.pending_count(id_) or 0) + 1)
 
     def bind(self, id_: str, identity: str) -> None:
         """Record a task's group, so that the task is not counted for a later group with the same final task id."""
@@ -92,5 +92,5 @@ class Groups:
             self._rows.put(_BOUND + id_.encode(), None)
 
     def remove(self, id_: str) -> None:
-        if self.left(id_) is not None:
+        if self.pending_count(id_) is not None:
             self._rows.put(GROUPS + id_.encode(), None)

@@ -98,7 +98,7 @@ class Journals:
         """Create an empty journal. `queue` is the queue in whose usage it counts, if any."""
         self.write(id_, JournalHead(serial=self._ledger.next_number(), queue=queue))
 
-    def count_in(self, id_: str, queue: str) -> None:
+    def add_to_usage(self, id_: str, queue: str) -> None:
         """Add an existing journal to the usage of a queue."""
         if (head := self.head(id_)) is not None:
             head.queue = queue
@@ -152,8 +152,7 @@ class Journals:
         for entry in entries:
             size += entry.ByteSize()
             self._delete(serial, entry)
-        # Charge this work to the counter that limits how many timers one request fires.
-        self._rows.large_bytes += size + STEP_BYTES * (len(entries) + _SCAN_STEPS)
+        self._rows.charge_work(size + STEP_BYTES * (len(entries) + _SCAN_STEPS))
         return len(entries) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
 
     def _delete(self, serial: int, entry: JournalEntry) -> None:
@@ -165,20 +164,23 @@ class Journals:
     def _count(self, head: JournalHead, entry: JournalEntry, sign: int) -> None:
         """Add an entry to the head's counters and to the queue's usage, or with a `sign` of -1 subtract it."""
         size = sign * entry.ByteSize()
-        count = sign
+        entry_count = sign
         if entry.kind == JournalEntry.SIGNAL:
-            head.signals += count
+            head.signals += sign
             head.signal_bytes += size
-        else:
-            if is_record(entry):
-                head.records += count
-            elif head.queue and head.notices + count >= 0:  # entries from before the indexing were not counted
-                head.notices += count
-            else:
-                count = 0
+        elif is_record(entry):
+            head.records += sign
             head.record_bytes += size
+        else:
+            head.record_bytes += size
+            # Notices are counted only while the journal is part of a queue's usage. An upgraded journal may have
+            # older notices that were never counted, and deleting those must not make the count negative.
+            if head.queue and head.notices + sign >= 0:
+                head.notices += sign
+            else:
+                entry_count = 0
         if queue := head.queue:
-            self._ledger.usage.add(queue, size + count * ENTRY_BYTES)
+            self._ledger.usage.add(queue, size + entry_count * ENTRY_BYTES)
 
     def write(self, id_: str, head: JournalHead) -> None:
         self._rows.put_large(HEADS + id_.encode(), head.SerializeToString())  # unlike `put`, this caches the row

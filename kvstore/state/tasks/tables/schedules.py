@@ -81,6 +81,7 @@ class Schedules:
         return schedule
 
     def check_unchanged(self, name: str, timer: int) -> None:
+        """Raise KvError unless the schedule still has this timer number. Every write gives it a new number."""
         schedule = self.get(name)
         if schedule is None or schedule.timer != timer:
             raise KvError(
@@ -106,8 +107,8 @@ class Schedules:
             raise NO_SCHEDULE.fresh()
         self._remove(before)
 
-    def due(self, timer: bytes, name: str, next_ms: int) -> tuple[TaskSchedule, Task] | None:
-        """Handle a fired timer. Returns the schedule and the task to create; the caller then calls `made`."""
+    def prepare_run(self, timer: bytes, name: str, next_ms: int) -> tuple[TaskSchedule, Task] | None:
+        """Handle a fired timer. Returns the schedule and the task to create; the caller then calls `record_run`."""
         schedule = self.get(name)
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
             return None  # the schedule has been deleted or changed since the timer was set
@@ -123,15 +124,12 @@ class Schedules:
         schedule.next_ms = next_ms
         return schedule, task
 
-    def made(self, schedule: TaskSchedule, id_: str, task: Task) -> None:
-        """Record a run of the schedule, and set its next timer.
-
-        `id_` is the id returned when `task` was created. If it differs from `task.id`, the run counts as skipped.
-        """
-        if id_ == task.id:
-            schedule.last_id = id_
-        else:
+    def record_run(self, schedule: TaskSchedule, task_id: str, *, is_skipped: bool) -> None:
+        """Record a run of the schedule, and set its next timer."""
+        if is_skipped:
             schedule.skipped = min(schedule.skipped + 1, _COUNT_MAX)
+        else:
+            schedule.last_id = task_id
         deleted_bytes = self._rows.delete_large(_row(schedule.name))
         self._count(schedule, -deleted_bytes)
         self._write(schedule)
