@@ -21,7 +21,7 @@ RENAMES = {
         "metrics import _valid_until": "metrics.certificates import valid_until as _valid_until",
     },
     "kvstore/server/space/jobs.py": {
-        "server.topics import retention": "server.space import subscription_holds as retention",
+        "server.topics import retention": "server.space import subscription_checks as retention",
         "server.topics import message_keys as": "server.space import topic_keys as",
         "server.maintenance import quota_backlog": "server.space import old_levels as quota_backlog",
         "kvstore.server.maintenance.quota_backlog import": "kvstore.server.space.meter import",

@@ -48,14 +48,14 @@ def queue_access(kind: str, queue: str) -> Access:
     return _key_access(kind, permission_key(queue))
 
 
-def accesses_of(message: Any, kind: str, sources: Mapping[str, Subscription]) -> Iterator[Access]:
-    """Yield the accesses of one message, without those of nested messages. `sources` has the subscriptions by queue."""
+def accesses_of(message: Any, kind: str, subscriptions: Mapping[str, Subscription]) -> Iterator[Access]:
+    """Yield the accesses of one message, without those of nested messages. `subscriptions` is keyed by queue."""
     if message.DESCRIPTOR.name == "Subscription":
         yield _key_access(kind, SUBSCRIPTION_KEYS + message.name.encode())
         if message.key or message.pattern:
             yield from subscribed_keys(message)
         else:  # the request only names the subscription, so its stored definition has the keys
-            yield from subscribed_keys(sources.get(SUBSCRIPTION_QUEUE + message.name))
+            yield from subscribed_keys(subscriptions.get(SUBSCRIPTION_QUEUE + message.name))
         return
 
     if message.DESCRIPTOR.name in _READING_OPS:
@@ -65,15 +65,15 @@ def accesses_of(message: Any, kind: str, sources: Mapping[str, Subscription]) ->
     yield from _named_queues(message, kind)
 
 
-def subscribed_keys(source: Subscription | None) -> Iterator[Access]:
+def subscribed_keys(subscription: Subscription | None) -> Iterator[Access]:
     """Yield the keys that a subscription reads. A subscription that does not exist yet may get any keys."""
-    if source is None:
+    if subscription is None:
         yield any_key("read")
-    elif source.pattern:
+    elif subscription.pattern:
         with suppress(ValueError):  # the request fails
-            yield _prefix_access("read", pattern_prefix(source.pattern))
+            yield _prefix_access("read", pattern_prefix(subscription.pattern))
     else:
-        yield _key_access("read", source.key, source.range_end)
+        yield _key_access("read", subscription.key, subscription.range_end)
 
 
 def _named_keys(message: Any, kind: str) -> Iterator[Access]:

@@ -50,9 +50,9 @@ class Auditor:
                 # These were cancelled a whole round ago. Ending an event that has ended meanwhile has no effect.
                 for event in abandoned:
                     event.end(REQUEST_CANCELED)
-                abandoned = {event for event in events.open if isinstance(event, AuditedCall) and event.cancelled}
+                abandoned = {event for event in events.in_flight if isinstance(event, AuditedCall) and event.cancelled}
         finally:
-            for event in list(events.open):
+            for event in list(events.in_flight):
                 event.end(errors.STOPPED)
             events.flush()
 
@@ -75,7 +75,7 @@ class MethodAuditor:
 
         now = timestamp()
         audited: list[Any] = [AuditedCall(self._events, self._policy, call, call.request, now) for call in calls]
-        if self._policy.names_task and self._policy.may_log:
+        if self._policy.looks_up_queues and self._policy.may_log_permitted:
             for call in audited:
                 call.describe()  # find the queues now, because the request may delete its tasks
 

@@ -101,20 +101,20 @@ class Description:
         message_type: type[Message] | None,
         request: bytes,
         kind: str,
-        sources: Mapping[str, Subscription] | None = None,
+        subscriptions: Mapping[str, Subscription] | None = None,
         find_queue: Callable[[str, bool], str] | None = None,
     ) -> None:
         """Decode and describe a request. One that cannot be decoded has no fields.
 
         kind: the kind of the method, which the request's content may change to "read" or "admin".
-        sources: the definitions of the subscriptions, by queue.
+        subscriptions: the definitions of the subscriptions, by queue.
         find_queue: returns the queue of a task, given its id and whether that is exactly the stored id.
         """
         self._find_queue = find_queue
         self.kind = kind
-        self._sources = sources or {}
+        self._subscriptions = subscriptions or {}
         self.fields: dict[str, Any] = {}
-        self.ranges: list[Access] = []
+        self.accesses: list[Access] = []
         self.is_truncated = False
         self._message_count = 0
 
@@ -127,42 +127,41 @@ class Description:
 
         self.fields = self._describe(message)
         if message.DESCRIPTOR.name == "TaskWorkRequest":
-            self._add_work(message)
+            self._add_worker_accesses(message)
         if not self.is_truncated and self._only_reads(message.DESCRIPTOR.name):
             self.kind = "read"
-        elif kind == "write" and any(access.low == _BACKUP_KEY for access in self.ranges):
+        elif kind == "write" and any(access.low == _BACKUP_KEY for access in self.accesses):
             self.kind = "admin"
 
     def _only_reads(self, name: str) -> bool:
         if name.endswith("TxnRequest"):
-            return all(access.kind == "read" for access in self.ranges)
+            return all(access.kind == "read" for access in self.accesses)
         if name == "HistoryBudgetRequest":
             return not self.fields  # a request that sets nothing queries the retention policy
         return self.fields.get("action") == "GET"  # an AlarmRequest that lists the alarms
 
     def _describe(self, message: Any) -> dict[str, Any]:
-        """Return the fields of a message that may be logged, and add its keys to `ranges`."""
+        """Return the fields of a message that may be logged, and add its keys to `accesses`."""
         self._message_count += 1
         shown: dict[str, Any] = {}
         for field, value in self._fields_of(message):
             if not _may_show(field):
                 continue
             if field.is_repeated:
-                items = self._truncate(value, MESSAGES_MAX)
-                shown[field.name] = [self._show(field, item) for item in items if self._admit_item()]
+                shown[field.name] = self._list_to_json(field, value)
             elif isinstance(value, bytes) and not _is_utf8(value):
                 shown[f"{field.name}_base64"] = b64encode(self._truncate(value, TEXT_MAX)).decode()
             else:
-                shown[field.name] = self._show(field, value)
+                shown[field.name] = self._to_json(field, value)
 
-        self.ranges += accesses_of(message, self.kind, self._sources)
+        self.accesses += accesses_of(message, self.kind, self._subscriptions)
         queue = self._queue_of_task(message)
         if queue:
             shown["queue"] = queue
-            self.ranges.append(queue_access(self.kind, queue))
+            self.accesses.append(queue_access(self.kind, queue))
         elif message.DESCRIPTOR.name == "SignalRequest":
             # The run's queue is unknown, but the signal must keep its txn from counting as a read.
-            self.ranges.append(no_key(self.kind))
+            self.accesses.append(no_key(self.kind))
         return shown
 
     def _fields_of(self, message: Any) -> list[tuple[Any, Any]]:
@@ -182,19 +181,22 @@ class Description:
         is_exact = getattr(message, "is_exact", is_from_worker)
         return self._find_queue(message.id, is_exact)
 
-    def _admit_item(self) -> bool:
-        """Return whether another item of a list may be described. If not, mark the description as truncated."""
-        if self._message_count > MESSAGES_MAX:
-            self.is_truncated = True
-            return False
-        return True
+    def _list_to_json(self, field: Any, values: Any) -> list[Any]:
+        """Convert the values of a repeated field, until too many messages of the request have been described."""
+        converted = []
+        for value in self._truncate(values, MESSAGES_MAX):
+            if self._message_count > MESSAGES_MAX:
+                self.is_truncated = True
+                break
+            converted.append(self._to_json(field, value))
+        return converted
 
     def _truncate(self, value: Any, length_max: int) -> Any:
         if len(value) > length_max:
             self.is_truncated = True
         return value[:length_max]
 
-    def _show(self, field: Any, value: Any) -> Any:
+    def _to_json(self, field: Any, value: Any) -> Any:
         """Convert the value of a field to what the event's JSON has for it."""
         if field.message_type is not None:
             return self._describe(value)
@@ -206,19 +208,24 @@ class Description:
             return field.enum_type.values_by_number[value].name
         return f"{value:x}" if field.name in _HEX_FIELDS else value
 
-    def _add_work(self, registration: Any) -> None:
+    def _add_worker_accesses(self, registration: Any) -> None:
         """A worker receives the payloads of its queues, and a consumer the values of its subscription's keys."""
         queues = registration.queues[:MESSAGES_MAX] or ["default"]
         for queue in queues:
-            self.ranges.append(queue_access("write", queue))
-            self.ranges.append(queue_access("read", queue))
+            self.accesses.append(queue_access("write", queue))
+            self.accesses.append(queue_access("read", queue))
             if queue.startswith(SUBSCRIPTION_QUEUE):
-                self._add_subscription(self._sources.get(queue))
+                self._add_subscription(self._subscriptions.get(queue))
 
-    def _add_subscription(self, source: Subscription | None) -> None:
-        self.ranges += subscribed_keys(source)
-        if source is not None:
-            keys = Subscription(name=source.name, key=source.key, range_end=source.range_end, pattern=source.pattern)
+    def _add_subscription(self, subscription: Subscription | None) -> None:
+        self.accesses += subscribed_keys(subscription)
+        if subscription is not None:
+            keys = Subscription(
+                name=subscription.name,
+                key=subscription.key,
+                range_end=subscription.range_end,
+                pattern=subscription.pattern,
+            )
             self.fields.setdefault("subscriptions", []).append(self._describe(keys))
 
 

@@ -3,11 +3,11 @@
 An event takes its caller when the request arrives, since the connection or the user may be gone by the response. The
 request is parsed only later, for many events at once.
 
-    Event()   the request arrives, and the event is in `Events.open`
+    Event()   the request arrives, and the event is in `Events.in_flight`
     end()     the response is known, and the event moves to `Events.ended`
-    line()    `Events.flush` turns the event into a line of JSON for the *stream*, the file of --audit-log
+    finish()  `Events.flush` turns the event into a line of JSON for the *stream*, the file of --audit-log
 
-If no rule can select a method's requests (`policy.may_log` is false), its events record nothing unless they are denied.
+If no rule can select a method's requests, its events record nothing unless a request is denied.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from kvstore.rpc.server.rate_limits import Sender
 from kvstore.server.audit.accesses import any_key, no_key
 from kvstore.server.audit.describe import TEXT_MAX, Description
 from kvstore.server.audit.outcomes import is_denial, outcome_of, outcome_of_attempts
-from kvstore.server.audit.policy import MethodPolicy
+from kvstore.server.audit.policy import HEAD_BYTES, MethodPolicy
 from kvstore.server.audit.record import STREAM, address_of, record
 from kvstore.server.audit.record import log as member_log
 from kvstore.server.audit.stream import encode, timestamp
@@ -43,8 +43,6 @@ log = structlog.get_logger(__name__)
 
 FLUSH_SECONDS: Final = 0.1
 FLUSH_EVENTS: Final = 256  # describing this many events at once delays other requests by about a millisecond
-
-NO_LINE: Final = ""  # in place of a line: the caller has nothing to add to the stream
 
 # Only the first bytes of a response are kept, so they are decoded by hand:
 #     _HEADER_TAG, the header's length (1 byte), the ResponseHeader, the other fields
@@ -66,7 +64,7 @@ class Events:
         self.server = server
         self.auth = server.auth
         self.stream = STREAM.get()  # None without --audit-log
-        self.open: set[Event] = set()
+        self.in_flight: set[Event] = set()
         self.ended: list[Event] = []
 
     def begin(self, policy: MethodPolicy, caller: Sender, request: bytes) -> "Event":
@@ -93,7 +91,7 @@ class Events:
         failures = 0
         for event in ended:
             try:
-                line = event.line()
+                line = event.finish()
             except Exception:  # a bug here must not keep the responses of other requests from being sent
                 log.exception("could not describe a request for the audit log")
                 failures += 1
@@ -138,13 +136,13 @@ class Event:
         self._events = events
         self._policy = policy
         self._caller = caller
-        self._timestamp = arrived_at
+        self._timestamp: str | None = arrived_at
         self._queue_cache: dict[tuple[str, bool], str] | None = None  # the results of `_find_queue`
         self.request = request
         self.has_ended = False
-        if policy.may_log:
+        if policy.may_log_permitted:
             self._capture_caller()
-            events.open.add(self)
+            events.in_flight.add(self)
 
     # The caller
 
@@ -171,9 +169,9 @@ class Event:
 
     def describe(self) -> Description:
         policy = self._policy
-        sources = self._events.server.tasks.ledger.subscriptions
-        find_queue = self._find_queue if policy.names_task else None
-        return Description(policy.request_type, self.request, policy.kind, sources, find_queue)
+        subscriptions = self._events.server.tasks.ledger.subscriptions
+        find_queue = self._find_queue if policy.looks_up_queues else None
+        return Description(policy.request_type, self.request, policy.kind, subscriptions, find_queue)
 
     def _find_queue(self, id_: str, is_exact: bool) -> str:
         """Return the queue of a task that the request names, or "" if there is no such task.
@@ -199,7 +197,7 @@ class Event:
         if stream is None:
             return False
 
-        accesses = request.ranges or [no_key(request.kind)]
+        accesses = request.accesses or [no_key(request.kind)]
         if request.is_truncated:  # the part that was not described may name any key
             accesses = [any_key(request.kind), any_key("read")]
         for kind, low, high in accesses:
@@ -218,7 +216,7 @@ class Event:
             return False
         if self._policy.kind not in ("read", "write"):
             return False  # the member's log has logins and administrative requests
-        if not self._policy.may_log or not self._matches_rules(self.describe()):
+        if not self._policy.may_log_permitted or not self._matches_rules(self.describe()):
             return False
 
         stream.refused += 1
@@ -227,11 +225,11 @@ class Event:
 
     def started(self) -> None:
         """Log the start of a streamed response, which may go on for days."""
-        if self._policy.may_log:
+        if self._policy.may_log_permitted:
             line = self._log_or_format({"outcome": "started"})
             if line and self._events.stream is not None:
                 self._events.stream.add([line])
-        self._timestamp = ""  # the second line gets the time at which the response ends
+        self._timestamp = None  # the second line gets the time at which the response ends
 
     def end(self, error: KvError | None, response: bytes = b"", *, is_logged: bool = True) -> None:
         """Record the outcome of the request, and schedule its line. Only the first call has an effect."""
@@ -240,8 +238,8 @@ class Event:
         self.has_ended = True
 
         events = self._events
-        if self._policy.may_log:
-            events.open.discard(self)
+        if self._policy.may_log_permitted:
+            events.in_flight.discard(self)
             # The token may have been issued by a log entry that this member had not applied when the request came.
             lacks_user = self._was_auth_on and not self._user
             if lacks_user and error not in (REQUEST_CANCELED, errors.STOPPED):
@@ -254,18 +252,18 @@ class Event:
             return
 
         self._error = None if error is None else error.fresh()  # a traceback would keep the handler's data alive
-        self._response_head = response[: self._policy.head_bytes]
+        self._response_head = response if self._policy.needs_whole_response else response[:HEAD_BYTES]
         events.ended.append(self)
-        is_urgent = self._policy.is_urgent or events.stream is None
-        if is_urgent or len(events.ended) >= FLUSH_EVENTS:
+        logs_at_once = self._policy.logs_at_once or events.stream is None
+        if logs_at_once or len(events.ended) >= FLUSH_EVENTS:
             events.flush()
         elif len(events.ended) == 1:  # the first event since the last flush starts the timer
             asyncio.get_running_loop().call_later(FLUSH_SECONDS, events.flush)
 
     # The line
 
-    def line(self) -> str:
-        """Return the ended event's line for the stream, or NO_LINE. An administrative event is logged at once."""
+    def finish(self) -> str | None:
+        """Return the ended event's line for the stream, or None. An administrative event is logged at once."""
         policy = self._policy
         if self._error is not None:
             return self._log_or_format(outcome_of(self._error, policy.kind))
@@ -281,11 +279,11 @@ class Event:
             header_end = 0
 
         if policy.logs_every_put:
-            line = self._line_of_put(revision)
+            line = self._format_plain_put(revision)
             if line is not None:
                 return line
         if policy.action.endswith("/PutMany"):  # each of its puts is an event of its own
-            return NO_LINE
+            return None
 
         result: dict[str, Any] = {"outcome": "ok"}
         if revision:
@@ -296,7 +294,7 @@ class Event:
             result |= outcome_of_attempts(head)
         return self._log_or_format(result)
 
-    def _line_of_put(self, revision: int) -> str | None:
+    def _format_plain_put(self, revision: int) -> str | None:
         """A fast path that formats a plain put as `_log_or_format` would. Returns None for any other put."""
         put = PutRequest.FromString(self.request)
         if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease:
@@ -315,10 +313,10 @@ class Event:
             f'"request":{{"key":{quoted(key.decode())}}},"outcome":"ok","revision":{revision}}}'
         )
 
-    def _log_or_format(self, result: dict[str, Any]) -> str:
-        """Return the event's line with the fields of `result`, or NO_LINE if no rule selects the event.
+    def _log_or_format(self, result: dict[str, Any]) -> str | None:
+        """Return the event's line with the fields of `result`, or None if no rule selects the event.
 
-        An administrative event gives NO_LINE too, because it is written here, to the member's log and to the stream.
+        An administrative event gives None too, because it is written here, to the member's log and to the stream.
         """
         request = self.describe()
         # The method may write, but this request (a txn, for example) only reads, so its outcome is not in doubt.
@@ -326,7 +324,7 @@ class Event:
             result = outcome_of(self._error, "read")
         is_denied = result["outcome"] == "denied"
         if request.kind != "admin" and not self._matches_rules(request, is_denied=is_denied):
-            return NO_LINE
+            return None
 
         fields = _caller_fields(self._user, self._peer, self._forwarded_for)
         if self._idempotency_key:
@@ -337,7 +335,7 @@ class Event:
         fields |= result
         if request.kind == "admin":
             record(self._policy.action, **fields)
-            return NO_LINE
+            return None
 
         stream = self._events.stream
         assert stream is not None

@@ -1,4 +1,8 @@
-"""How the requests of one method are audited. This follows from the rules alone, so it is computed once."""
+"""How the requests of one RPC method are audited. This follows from the audit rules alone, so it is computed once.
+
+A rule selects requests by their kind, user and key prefix, and says whether to log them. The first rule that matches
+decides. Administrative requests are logged whatever the rules say.
+"""
 
 from collections.abc import Sequence
 from typing import Final, final
@@ -7,44 +11,66 @@ from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.server.audit.describe import kind_of, request_type
 from kvstore.settings.audit import AuditRule
 
-HEAD_BYTES: Final = 64  # enough for a response's header and a transaction's `succeeded`
+HEAD_BYTES: Final = 64  # a response's first bytes, which have its header and a transaction's `succeeded`
 
-# A request of these methods is administrative if it names the queue of backup jobs.
-STARTS_BACKUPS: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
-# These methods name a task by its id, and their events always show its queue.
-NAMES_TASK: Final = tuple(f"/kvstore.v1.Tasks/{name}" for name in ("Cancel", "Retry", "Get", "Journal"))
-# These methods name tasks when they end attempts or carry signals. They are frequent, so their tasks are looked up only
-# if a rule selects queues.
-MAY_NAME_TASKS: Final = tuple(
-    f"/kvstore.v1.{name}" for name in ("Tasks/Complete", "Tasks/CompleteMany", "Tasks/Fail", "Tasks/Submit", "Keys/Txn")
+_PUT: Final = "/etcdserverpb.KV/Put"
+_WORK: Final = "/kvstore.v1.Tasks/Work"
+_COMPLETE_MANY: Final = "/kvstore.v1.Tasks/CompleteMany"
+_MAY_START_BACKUP: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
+_RARE_WITH_TASK_IDS: Final = (
+    "/kvstore.v1.Tasks/Cancel",
+    "/kvstore.v1.Tasks/Retry",
+    "/kvstore.v1.Tasks/Get",
+    "/kvstore.v1.Tasks/Journal",
+)
+_FREQUENT_WITH_TASK_IDS: Final = (
+    "/kvstore.v1.Tasks/Complete",
+    _COMPLETE_MANY,
+    "/kvstore.v1.Tasks/Fail",
+    # These two may carry signals, which name a workflow run by its task id.
+    "/kvstore.v1.Tasks/Submit",
+    "/kvstore.v1.Keys/Txn",
 )
 
 
 @final
 class MethodPolicy:
+    """The policy for the method at `path`, such as "/etcdserverpb.KV/Put"."""
+
     def __init__(self, path: str, rules: Sequence[AuditRule]) -> None:
-        self.action = path.removeprefix("/")
+        self.action = path.removeprefix("/")  # the method's name in the audit log
         self.kind = kind_of(path)  # "read", "write", "admin", "login" or "status"
         self.request_type = request_type(path)
-        # If this is false, only a denial can be logged.
-        self.may_log = may_be_administrative(path) or _logs_kind(rules, self.kind)
-        self.names_task = _looks_up_tasks(path, rules)  # whether events look up the queues of their tasks
-        # Urgent events are written at once. That of a worker lists the keys of its subscriptions, which may change.
-        self.is_urgent = self.kind == "admin" or path == "/kvstore.v1.Tasks/Work"
-        # How much of a response is kept, or None for all of it.
-        self.head_bytes = None if path.endswith("/CompleteMany") else HEAD_BYTES
-        self.logs_every_put = path == "/etcdserverpb.KV/Put" and _logs_all_writes(rules)
+
+        # Whether a request may be logged even though it is not denied.
+        self.may_log_permitted = may_be_administrative(path) or _any_rule_logs(rules, self.kind)
+        self.looks_up_queues = _needs_queue_lookup(path, rules)
+        self.logs_at_once = _must_log_at_once(path, self.kind)
+        # A response to CompleteMany has an outcome for each attempt. Of other responses, HEAD_BYTES are enough.
+        self.needs_whole_response = path == _COMPLETE_MANY
+        # If every put is logged, a fast path can format puts without consulting the rules.
+        self.logs_every_put = path == _PUT and _logs_all_writes(rules)
 
 
 def may_be_administrative(path: str) -> bool:
-    return kind_of(path) == "admin" or path in STARTS_BACKUPS
+    """Whether the method is administrative, or can start a backup job, which is an administrative act too."""
+    return kind_of(path) == "admin" or path in _MAY_START_BACKUP
 
 
-def _logs_kind(rules: Sequence[AuditRule], kind: str) -> bool:
-    kinds = {kind}
-    if kind == "write":
-        kinds.add("read")  # a write may also read
-    return any(kinds.intersection(rule.kinds) for rule in rules if rule.log)
+def _any_rule_logs(rules: Sequence[AuditRule], method_kind: str) -> bool:
+    request_kinds = {method_kind}
+    if method_kind == "write":
+        request_kinds.add("read")  # a txn, for example, may also read
+    return any(request_kinds.intersection(rule.kinds) for rule in rules if rule.log)
+
+
+def _must_log_at_once(path: str, kind: str) -> bool:
+    """Whether an event is logged as soon as its request has a response, instead of later in a batch.
+
+    The event of a worker's stream lists the keys of the subscriptions that the worker consumes. They are looked up when
+    the event is logged, and after a delay a subscription might have been changed or deleted.
+    """
+    return kind == "admin" or path == _WORK
 
 
 def _logs_all_writes(rules: Sequence[AuditRule]) -> bool:
@@ -56,14 +82,24 @@ def _logs_all_writes(rules: Sequence[AuditRule]) -> bool:
     return False
 
 
-def _looks_up_tasks(path: str, rules: Sequence[AuditRule]) -> bool:
-    """Whether an event needs the queues of the tasks that its request names."""
-    if path not in MAY_NAME_TASKS:
-        return path in NAMES_TASK
-    prefixes = [prefix for rule in rules for prefix in rule.prefixes]
-    return any(map(_covers_queues, prefixes))
+def _needs_queue_lookup(path: str, rules: Sequence[AuditRule]) -> bool:
+    """Whether to look up the queue of a task that a request names only by its id.
+
+    The lookup reads the store. So for frequent methods, it is done only if some rule depends on the queue.
+    """
+    if path in _RARE_WITH_TASK_IDS:
+        return True
+    if path in _FREQUENT_WITH_TASK_IDS:
+        return any(_selects_queues(prefix) for rule in rules for prefix in rule.prefixes)
+    return False
 
 
-def _covers_queues(prefix: bytes) -> bool:
-    """Whether a rule's prefix overlaps the keys that stand for queues and subscriptions."""
-    return any(prefix.startswith(keys) or keys.startswith(prefix) for keys in (QUEUE_KEYS, SUBSCRIPTION_KEYS))
+def _selects_queues(rule_prefix: bytes) -> bool:
+    """Whether a rule's prefix can match a queue or a subscription.
+
+    The queue "mail" counts as the key kvstore/tasks/mail, so both "kvstore/" and "kvstore/tasks/m" select queues.
+    """
+    for reserved_prefix in (QUEUE_KEYS, SUBSCRIPTION_KEYS):
+        if rule_prefix.startswith(reserved_prefix) or reserved_prefix.startswith(rule_prefix):
+            return True
+    return False

@@ -87,8 +87,8 @@ class AuditedStream(_Proxy):
         self._caller = stream
         self._is_watch = policy.action == "etcdserverpb.Watch/Watch"
         self._seen_subjects: set[int] = set()
-        self._waiting: list[Event] = []  # the requests that have had no response
-        self._last_request = b""  # the last request that was an event
+        self._unanswered_events: list[Event] = []
+        self._last_audited_request = b""
         self.opened_by = events.user_of(stream)
 
     @property
@@ -99,14 +99,14 @@ class AuditedStream(_Proxy):
         try:
             for message in messages:
                 if self._note_request(message):
-                    self._last_request = message
-                    self._waiting.append(self._events.begin(self._policy, self, message))
+                    self._last_audited_request = message
+                    self._unanswered_events.append(self._events.begin(self._policy, self, message))
                 if self._is_watch:  # the handler responds at once, so each response belongs to the one waiting request
                     self.handler.received([message])
         except KvError as error:
             self._caller.close(error)
             return
-        if len(self._waiting) > SEEN_MAX:
+        if len(self._unanswered_events) > SEEN_MAX:
             self.close(errors.TOO_MANY_REQUESTS)
         elif not self._is_watch:
             self.handler.received(messages)
@@ -127,16 +127,16 @@ class AuditedStream(_Proxy):
         return is_new
 
     def send(self, messages: list[bytes]) -> None:
-        if self._waiting and messages != _HEARTBEAT:  # a heartbeat is no response
-            self._end_waiting_events(_watch_error(messages[0]) if self._is_watch else None)
+        if self._unanswered_events and messages != _HEARTBEAT:  # a heartbeat is no response
+            self._end_unanswered_events(_watch_error(messages[0]) if self._is_watch else None)
         self._caller.send(messages)
 
     def close(self, error: KvError | None = None) -> None:
         # A denial needs an event. If no request is waiting, the last one is logged again, this time as denied.
-        if not self._waiting and self._is_revocation(error):
+        if not self._unanswered_events and self._is_revocation(error):
             with suppress(KvError):
-                self._waiting.append(self._events.begin(self._policy, self, self._last_request))
-        self._end_waiting_events(error)
+                self._unanswered_events.append(self._events.begin(self._policy, self, self._last_audited_request))
+        self._end_unanswered_events(error)
         self._caller.close(error)
 
     def _is_revocation(self, error: KvError | None) -> bool:
@@ -144,15 +144,15 @@ class AuditedStream(_Proxy):
         if error is None or not is_denial(error):
             return False
         # A token that runs out on an open stream is routine: the client opens another stream with a new token.
-        has_run_out = error in (errors.TOKEN_EXPIRED, errors.INVALID_AUTH_TOKEN)
-        if has_run_out and self._last_request:
+        has_token_expired = error in (errors.TOKEN_EXPIRED, errors.INVALID_AUTH_TOKEN)
+        if has_token_expired and self._last_audited_request:
             return self.opened_by not in self._events.auth.table.users  # unless the user has been deleted
         return True
 
-    def _end_waiting_events(self, error: KvError | None) -> None:
-        waiting = self._waiting
-        self._waiting = []
-        for event in waiting:
+    def _end_unanswered_events(self, error: KvError | None) -> None:
+        unanswered = self._unanswered_events
+        self._unanswered_events = []
+        for event in unanswered:
             event.end(error)
 
     def hurry(self) -> None:
@@ -165,7 +165,7 @@ class AuditedStream(_Proxy):
         self.handler.half_closed()
 
     def closed(self) -> None:
-        self._end_waiting_events(REQUEST_CANCELED)
+        self._end_unanswered_events(REQUEST_CANCELED)
         self.handler.closed()
 
 

@@ -46,34 +46,35 @@ class Demand:
         return self.queues.total() + self.messages.total() + self.other_bytes
 
 
-def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
+def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Demand:
     """Return what a request adds. A repeated submission or completion adds nothing."""
     command = request.task
     txn = txn_in(request)
     identity = Identity(request.user, request.auth_revision)
-    demand = Demand(messages=_messages(txn))
+    demand = Demand(messages=_message_sizes(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
 
     if command.HasField("feed"):  # messages for a consumer group; their dispatcher has checked for room
         demand.other_bytes = command.feed.ByteSize() + TASK_BYTES * len(command.feed.changes)
     elif command.HasField("complete"):
-        if not _add_completion(demand, store, tasks, command.complete):
+        is_attempt_running = _add_completion(demand, store, lifecycle, command.complete)
+        if not is_attempt_running:
             return Demand()
     elif command.HasField("fail") or command.HasField("add_dead_letter"):
-        _add_failure(demand, tasks, command)
+        _add_failure(demand, lifecycle, command)
     elif command.HasField("retry"):
         _add_journal_entry(demand, store, identity, command.retry.id, size=0)
     else:  # a submission, a schedule, or a write of keys, for which `command` is empty
         _add_tasks(demand, store, command.submit.tasks)
         has_only_duplicates = command.submit.tasks and not demand.queues
-        # Such a request counts as a retry, so its txn does not run either.
-        if has_only_duplicates and not command.submit.skip_duplicates:
-            return Demand()
+        is_repeated_submission = has_only_duplicates and not command.submit.skip_duplicates
+        if is_repeated_submission:
+            return Demand()  # its txn does not run either
         if command.HasField("set_schedule"):
             schedule = command.set_schedule.schedule
             demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
         if demand.queues or demand.messages:
-            demand.is_new_work = not _moves_offset(store, txn)
+            demand.is_new_work = not _acknowledges_messages(store, txn)
 
     for signal in signals_in(all_ops(txn)):
         _add_journal_entry(demand, store, identity, signal.id, signal.ByteSize())
@@ -90,7 +91,7 @@ def key_cost(txn: AnyTxn | None) -> int:
 
     A txn with messages or signals counts as 0, because reserve.py refuses it earlier and without an alarm.
     """
-    if _messages(txn) or has_signals(txn):
+    if _message_sizes(txn) or has_signals(txn):
         return 0
     return txn_cost(txn)
 
@@ -110,7 +111,7 @@ def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     return max(0, schedule.task.ByteSize() - stored.task.ByteSize())
 
 
-def _messages(txn: AnyTxn | None) -> Counter[bytes]:
+def _message_sizes(txn: AnyTxn | None) -> Counter[bytes]:
     """Return the size of the largest write to each topic key in the txn."""
     messages: Counter[bytes] = Counter()
     for op in all_ops(txn):
@@ -120,7 +121,7 @@ def _messages(txn: AnyTxn | None) -> Counter[bytes]:
     return messages
 
 
-def _moves_offset(store: MvccStore, txn: AnyTxn | None) -> bool:
+def _acknowledges_messages(store: MvccStore, txn: AnyTxn | None) -> bool:
     """Whether the txn acknowledges messages of an ordered subscription: its first write stores the new offset."""
     if txn is None or not txn.success:
         return False
@@ -144,9 +145,9 @@ def _is_cancelled(rows: TaskRows, id_: str) -> bool:
     return outcome is not None and outcome.state == CANCELLED
 
 
-def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completion: TaskCompleteRequest) -> bool:
+def _add_completion(demand: Demand, store: MvccStore, lifecycle: Lifecycle, completion: TaskCompleteRequest) -> bool:
     """Add a result or a step, and its follow-up tasks. Returns False if the attempt is over."""
-    attempt = current_attempt(tasks, completion.id, completion.token)
+    attempt = current_attempt(lifecycle, completion.id, completion.token)
     if attempt is None:
         return False
 
@@ -161,7 +162,7 @@ def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completi
     return True
 
 
-def _add_failure(demand: Demand, tasks: Lifecycle, command: TaskCommand) -> None:
+def _add_failure(demand: Demand, lifecycle: Lifecycle, command: TaskCommand) -> None:
     demand.is_report = True
     if command.HasField("add_dead_letter"):
         letter = command.add_dead_letter
@@ -169,7 +170,7 @@ def _add_failure(demand: Demand, tasks: Lifecycle, command: TaskCommand) -> None
         return
 
     failure = command.fail
-    attempt = current_attempt(tasks, failure.id, failure.token)
+    attempt = current_attempt(lifecycle, failure.id, failure.token)
     stores_error = not failure.is_released or failure.HasField("delay_ms")
     if attempt is not None and stores_error:
         demand.queues[attempt.queue] += len(failure.error.encode())

@@ -6,7 +6,7 @@ disks fill up. History that a subscription has not read is kept beyond the polic
 (server/space/subscription_holds.py).
 
 The API calls the policy a *budget*. A *horizon* gives each key range the revision at which its history begins.
-`a.raised(b)` has the later of the two revisions for each key, and `Horizon()` prunes nothing.
+`a.raised(b)` has the later of the two revisions for each key.
 """
 
 import shutil
@@ -38,6 +38,8 @@ PREFIXES_MAX: Final = 64  # maximum number of prefixes with their own age limit;
 PREFIX_BYTES_MAX: Final = 1024
 FULL_DAYS: Final = 30  # a warning is logged if the disk will be full within this many days
 
+_NO_PRUNING: Final = Horizon()
+
 
 @final
 class HistoryPruner:
@@ -47,10 +49,10 @@ class HistoryPruner:
         self.subscriptions = SubscriptionRetention(replica)
         # The history that is kept beyond the policy for subscriptions, for all keys and for single prefixes. Only the
         # leader knows these sizes.
-        self._held_bytes = self._prefix_bytes = 0
+        self._held_for_all_keys = self._held_for_prefixes = 0
         # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
-        self._size: HistorySize | None = None
-        self._logged_holder = ""  # the last subscription that was logged as blocking pruning
+        self._measured_size: HistorySize | None = None
+        self._logged_subscription: str | None = None  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
         if compacted := replica.store.versions_missing_until:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
@@ -65,14 +67,16 @@ class HistoryPruner:
     @property
     def bytes(self) -> int:
         """The size of the retained history before the compact revision."""
-        written = history_bytes(self._replica.store)
-        # `written` overstates the size once single prefixes have been pruned further than the rest.
-        return written if self._size is None else min(written, self._size.bytes + self._held_bytes)
+        written_bytes = history_bytes(self._replica.store)
+        if self._measured_size is None:
+            return written_bytes
+        # The written bytes overstate the size once single prefixes have been pruned further than the rest.
+        return min(written_bytes, self._measured_size.bytes + self._held_for_all_keys)
 
     @property
     def held_bytes(self) -> int:
-        """How much of `unread_bytes` is in use."""
-        return max(self._held_bytes, self._prefix_bytes)
+        """How much of the limit `unread_bytes` is in use. That limit applies to each of the two sizes separately."""
+        return max(self._held_for_all_keys, self._held_for_prefixes)
 
     @property
     def unread_bytes(self) -> int:
@@ -100,10 +104,10 @@ class HistoryPruner:
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 
-    async def follow(self) -> None:
+    async def measure_as_follower(self) -> None:
         """Keep the sizes current on a member that is not the leader."""
-        self._held_bytes = self._prefix_bytes = 0
-        await self._measure(self._replica.store.pruned)
+        self._held_for_all_keys = self._held_for_prefixes = 0
+        await self._update_measured_size(self._replica.store.pruned)
 
     async def prune(self, policy: HistoryBudget) -> None:
         """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError."""
@@ -112,79 +116,96 @@ class HistoryPruner:
             return  # what an earlier version compacted is still being indexed, so the history's size is unknown
 
         # The messages that topics have dropped go first, or they would push other changes out of the history.
-        if starts := await self.subscriptions.prunable_topics():
-            keep_other_keys = {b"": 0}
-            command = HistoryCommand(prune_dropped=Horizon.of_prefixes(keep_other_keys | starts).encode())
-            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+        await self._prune_dropped_messages()
 
         bytes_before = self.bytes
-        due = await self._measure_due(policy)
-        if not _prunes_more(due, store.horizon):
-            self._held_bytes = self._prefix_bytes = 0
-            self._logged_holder = ""
+        policy_horizon = await self._find_policy_horizon(policy)
+        if not _prunes_more(policy_horizon, store.horizon):
+            self._held_for_all_keys = self._held_for_prefixes = 0
+            self._logged_subscription = None
             return
 
         await self._features.require(RETENTION)
-        floor = floor_of(store, due, self.unread_bytes)  # subscriptions cannot hold history before this
-        allowed = await self.subscriptions.prepare(due, floor, self.unread_bytes)
+        floor = floor_of(store, policy_horizon, self.unread_bytes)  # subscriptions cannot hold history before this
+        allowed = await self.subscriptions.prepare(policy_horizon, floor, self.unread_bytes)
         if _prunes_more(allowed, store.horizon):
             await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
             log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=bytes_before)
-        self._note_held(due)
+        self._record_held_history(policy_horizon)
 
-    def _note_held(self, due: Horizon) -> None:
-        """Record how much history before `due` has been kept for subscriptions."""
-        prefixes = self.subscriptions.prefixes
-        holder = self.subscriptions.oldest
-        self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
-        self._prefix_bytes = prefixes.bytes
-        if holder and holder != self._logged_holder:
+    async def _prune_dropped_messages(self) -> None:
+        revisions_by_topic = await self.subscriptions.prunable_topics()
+        if revisions_by_topic:
+            keep_other_keys = {b"": 0}
+            horizon = Horizon.of_prefixes(keep_other_keys | revisions_by_topic)
+            command = HistoryCommand(prune_dropped=horizon.encode())
+            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+
+    def _record_held_history(self, policy_horizon: Horizon) -> None:
+        """Record how much history before `policy_horizon` has been kept for subscriptions."""
+        prefix_holds = self.subscriptions.prefix_holds
+        slowest = self.subscriptions.slowest
+        # What single prefixes hold is counted separately, so it must not count as overdue for all keys too.
+        sparing_prefixes = prefix_holds.lowered(policy_horizon, policy_horizon)
+        self._held_for_all_keys = held_bytes(self._replica.store, sparing_prefixes)
+        self._held_for_prefixes = prefix_holds.granted_bytes
+        if slowest and slowest != self._logged_subscription:
             log.info(
                 "keeping history beyond the retention policy for a subscription",
-                subscription=holder,
+                subscription=slowest,
                 bytes=self.held_bytes,
                 limit=self.unread_bytes,
             )
-        self._logged_holder = holder
+        self._logged_subscription = slowest
 
-    def now(self) -> int:
+    def time_for_age_limits(self) -> int:
         """Return the time against which age limits are checked.
 
         Pruning cannot be undone, so this is the earlier of the cluster time and the agreed time (members/clocks.py).
         """
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
-    async def _measure_due(self, policy: HistoryBudget) -> Horizon:
-        """Measure the history, and return how far the policy allows pruning, ignoring subscriptions."""
+    async def _find_policy_horizon(self, current_policy: HistoryBudget) -> Horizon:
+        """Measure the history, and return how far the policy wants to prune, ignoring subscriptions.
+
+        Some keys are pruned further than the rest: prefixes with their own age limit, and counters whose increments
+        fill the history. They are considered first, because the space that they free need not come from other keys.
+        """
         store = self._replica.store
-        now = self.now()
-        budget = HistoryBudget()
-        budget.CopyFrom(policy)
+        now = self.time_for_age_limits()
+        policy = HistoryBudget()
+        policy.CopyFrom(current_policy)
 
-        # First, what is due for some keys only: prefixes with their own age limit, and counters that fill the history.
-        due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
-        hot_counters = counter_horizon(store, budget.bytes)
-        due = due.raised(hot_counters)
-        size_limit = budget.bytes
-        if hot_counters.highest():  # the history of some counters is due, so the other keys get a margin
-            size_limit += budget.bytes // SPARED_PARTS
+        by_prefix_age = due_horizon(store, policy, now) if policy.prefixes else _NO_PRUNING
+        for_counters = counter_horizon(store, policy.bytes)
+        for_some_keys = by_prefix_age.raised(for_counters)
+        await self._update_measured_size(for_some_keys.raised(store.pruned))
+        if self.budget != policy:  # pruning is irreversible, so give up if the policy changed meanwhile
+            return _NO_PRUNING
 
-        await self._measure(due.raised(store.pruned))
-        if self.budget != budget:  # pruning is irreversible, so give up if the policy changed meanwhile
-            return Horizon()
+        revision = self._revision_for_all_keys(policy, now, prunes_counters=for_counters.highest() > 0)
+        return for_some_keys.raised(Horizon(revisions=(revision,)))
 
-        # Then, what is due for all keys, by the limits on size and age.
-        if self._size is not None and budget.bytes:
-            # The measured size may be an overestimate. To avoid pruning too much, compute a second revision from the
-            # store's running totals of written bytes, and use the earlier of the two.
-            by_totals = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
-            by_size = min(self._size.due_revision(size_limit), by_totals)
-            due = due.raised(Horizon(revisions=(by_size,)))
-            budget.ClearField("bytes")  # only the age limit is left to apply
-        revision = due_revision(store, budget, now)
-        return due.raised(Horizon(revisions=(revision,)))
+    def _revision_for_all_keys(self, policy: HistoryBudget, now: int, *, prunes_counters: bool) -> int:
+        """Return the revision up to which the policy's limits on size and age prune every key."""
+        store = self._replica.store
+        if self._measured_size is None or not policy.bytes:
+            return due_revision(store, policy, now)
 
-    async def _measure(self, horizon: Horizon) -> None:
+        size_limit = policy.bytes
+        if prunes_counters:  # the other keys get a margin, so that the counters do not push their history out
+            size_limit += policy.bytes // SPARED_PARTS
+        # Both the written bytes and the measured size may be too high, so use the one that prunes less.
+        by_written_bytes = due_revision(store, HistoryBudget(bytes=policy.bytes), now)
+        by_size = min(self._measured_size.due_revision(size_limit), by_written_bytes)
+
+        without_size_limit = HistoryBudget()
+        without_size_limit.CopyFrom(policy)
+        without_size_limit.ClearField("bytes")
+        by_age = due_revision(store, without_size_limit, now)
+        return max(by_size, by_age)
+
+    async def _update_measured_size(self, horizon: Horizon) -> None:
         """Measure the history that would remain after pruning to the revisions in `horizon`.
 
         Nothing is measured if all keys are pruned to the same revision, or below LEVEL_TRANSACTIONS. At those levels,
@@ -194,9 +215,9 @@ class HistoryPruner:
         size = None
         differs_by_key = len(horizon.keys) > 1
         if differs_by_key and store.feature_level >= schema.LEVEL_TRANSACTIONS:
-            size = self._size or HistorySize(store)
+            size = self._measured_size or HistorySize(store)
             await size.measure(horizon)
-        self._size = size
+        self._measured_size = size
 
     def full_seconds(self) -> int:
         """Estimate the seconds until the disk is full, at the last day's growth rate.
@@ -206,7 +227,7 @@ class HistoryPruner:
         has_limit = self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
         if has_limit or self._replica.store.versions_missing_until:
             return 0
-        bytes_per_day = daily_bytes(self._replica.store, self.now())
+        bytes_per_day = daily_bytes(self._replica.store, self.time_for_age_limits())
         if bytes_per_day <= 0:
             return 0
         return shutil.disk_usage(self._replica.config.data_dir).free * DAY_SECONDS // bytes_per_day

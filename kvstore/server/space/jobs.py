@@ -23,7 +23,7 @@ from kvstore.server.space.topic_keys import TopicKeyReclaimer
 from kvstore.server.space.topic_limits import TopicLimiter
 
 FOLLOWER_SHARE: Final = 0.85  # a follower reclaims above this share of its quota, before it would refuse producers
-REST: Final = 9  # a job that scans takes at most a tenth of the time
+SCAN_REST_FACTOR: Final = 9  # a job that scans takes at most a tenth of the time
 
 
 @final
@@ -36,9 +36,9 @@ class SpaceJobs:
         self._quota = quota
         self._history = history
         self.meter = Meter(replica, quota)
-        self._tasks = TaskPruner(replica)
+        self._task_pruner = TaskPruner(replica)
         self._topic_keys = TopicKeyReclaimer(replica)
-        self._topics = TopicLimiter(replica, history)
+        self._topic_limiter = TopicLimiter(replica, history)
         self._compact_revision = replica.store.compact_revision
         self._compaction_due = asyncio.Event()
         self._reclaim_due = asyncio.Event()
@@ -46,28 +46,55 @@ class SpaceJobs:
 
     def all(self) -> list[Job]:
         meter = self.meter
-        # Between two steps, a job sleeps for `pause` seconds. If the step made no progress, the pause grows to `rest`
-        # times the step's duration, and is followed by `idle` seconds unless the event `due` is set.
+        # Between two steps, a job sleeps for `pause_seconds`. If the step made no progress, the pause grows to
+        # `rest_factor` times the step's duration, and is followed by `idle_seconds` unless `wakeup` is set.
         jobs = [
-            Job("count the existing keys and tasks", meter.count_existing, pause=0.005, idle=0.25),
-            Job("measure the ids of messages", meter.scan, pause=0.01, rest=REST, idle=10, due=meter.scan_due),
-            Job("report the backlogs", meter.report, pause=0.01, rest=REST, idle=10, due=meter.report_due),
-            Job("compact at the quota", self.compact, pause=0.05, idle=0.25, due=self._compaction_due),
-            Job("prune tasks or topic keys", self.reclaim, pause=0.05, rest=REST, idle=0.25, due=self._reclaim_due),
-            Job("enforce the limits of topics", self.drop_messages, pause=1, rest=2),
-            Job("prune history", self.prune_history, idle=10, due=self._history_due),
+            Job("count the existing keys and tasks", meter.count_existing, pause_seconds=0.005, idle_seconds=0.25),
+            Job(
+                "measure the ids of messages",
+                meter.scan,
+                pause_seconds=0.01,
+                rest_factor=SCAN_REST_FACTOR,
+                idle_seconds=10,
+                wakeup=meter.scan_due,
+            ),
+            Job(
+                "report the backlogs",
+                meter.report,
+                pause_seconds=0.01,
+                rest_factor=SCAN_REST_FACTOR,
+                idle_seconds=10,
+                wakeup=meter.report_due,
+            ),
+            Job(
+                "compact at the quota", self.compact, pause_seconds=0.05, idle_seconds=0.25, wakeup=self._compaction_due
+            ),
+            Job(
+                "prune tasks or topic keys",
+                self.reclaim,
+                pause_seconds=0.05,
+                rest_factor=SCAN_REST_FACTOR,
+                idle_seconds=0.25,
+                wakeup=self._reclaim_due,
+            ),
+            Job("enforce the limits of topics", self.drop_messages, pause_seconds=1, rest_factor=2),
+            Job("prune history", self.prune_history, idle_seconds=10, wakeup=self._history_due),
         ]
         schedule = compaction.policy(self._replica.config, self._replica.now())
         if schedule is not None:
             jobs.append(
-                Job("compact", partial(compaction.compact_if_due, self._replica, schedule), pause=schedule.seconds)
+                Job(
+                    "compact",
+                    partial(compaction.compact_if_due, self._replica, schedule),
+                    pause_seconds=schedule.seconds,
+                )
             )
         return jobs
 
     def applied(self) -> None:
         """Wake the jobs for which an applied batch may have made work."""
         self.meter.applied()
-        if self._quota.is_high:
+        if self._quota.needs_reclaiming:
             self._compaction_due.set()
             self._reclaim_due.set()
         if self._store.compact_revision != self._compact_revision:
@@ -78,8 +105,8 @@ class SpaceJobs:
         """Return the policies that this member has to enforce now."""
         quota = self._quota
         leads = self._replica.leads
-        quota_bytes = quota.flag
-        is_almost_full = quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota_bytes
+        quota_bytes = quota.limit_bytes
+        is_almost_full = quota.disarms_when_freed or quota.stored_bytes >= FOLLOWER_SHARE * quota_bytes
         is_in_charge = leads or is_almost_full
         reclaims = quota.reclaims and is_in_charge
         return Policies(
@@ -111,11 +138,11 @@ class SpaceJobs:
         """Prune finished tasks, and then topic keys. Returns whether that has freed space."""
         if self._store.feature_level < schema.LEVEL_DELIVERY:
             return False
-        if not self._quota.is_high and not self._policies().finished_bytes:
+        if not self._quota.needs_reclaiming and not self._policies().finished_bytes:
             return False
 
         deletions = self._plan(await self.meter.queues())
-        has_pruned = await self._tasks.prune(deletions.task_bytes)
+        has_pruned = await self._task_pruner.prune(deletions.task_bytes)
         if not deletions.topic_key_bytes:
             return has_pruned
 
@@ -125,11 +152,11 @@ class SpaceJobs:
 
     async def drop_messages(self) -> None:
         if self._replica.leads:
-            await self._topics.enforce(self._plan().topics)
+            await self._topic_limiter.enforce(self._plan().topics)
 
     async def prune_history(self) -> None:
         self._history.warn_if_filling()
         if self._replica.leads:
             await self._history.prune(self._plan().history)
         else:
-            await self._history.follow()
+            await self._history.measure_as_follower()

@@ -55,15 +55,15 @@ class Meter:
         store = self._store
         ledger = self._replica.tasks.ledger
         # At level 7, finished tasks share the limit of the backlog (old_levels.py).
-        counts = ledger.usage if store.feature_level == schema.LEVEL_TASK_INDEX else ledger.finished
+        finished_sizes = ledger.usage if store.feature_level == schema.LEVEL_TASK_INDEX else ledger.finished
         prefixes = {prefix for queue in queues for prefix in queue.prefixes}
         return Usage(
             live_bytes=store.live.keys + store.task_bytes,
             old_bytes=store.live.total - store.live.keys,
             receipt_bytes=self._quota.receipt_bytes,
-            has_alarm=self._quota.was_full,
+            has_alarm=self._quota.disarms_when_freed,
             queues=queues,
-            finished_bytes={prefix: counts.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
+            finished_bytes={prefix: finished_sizes.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
         )
 
     async def queues(self) -> list[QueueUsage]:
@@ -77,7 +77,7 @@ class Meter:
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
-                large = is_large(self._replica, self._quota.flag, name)
+                large = is_large(self._replica, self._quota.limit_bytes, name)
                 queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, large))
             await budget.pause_if_spent()
         return queues
@@ -121,7 +121,7 @@ class Meter:
     async def report(self) -> None:
         """Measure the backlogs, and propose those that have changed. Raises KvError."""
         command = QuotaCommand()
-        is_due = self._replica.now() >= self._reported_at + REPORT_SECONDS
+        may_propose = self._replica.now() >= self._reported_at + REPORT_SECONDS
         for measured in await self._backlogs():
             quota = self._store.quotas.prefixes.get(measured.prefix)
             if quota is None:
@@ -129,13 +129,14 @@ class Meter:
             measured.max_bytes = quota.max_bytes
             if (measured.backlog_bytes, measured.finished_bytes) != (quota.backlog_bytes, quota.finished_bytes):
                 command.backlogs.append(measured)
-                if is_backlog_full(measured) != is_backlog_full(quota):
-                    is_due = True
+                has_crossed_limit = is_backlog_full(measured) != is_backlog_full(quota)
+                if has_crossed_limit:
+                    may_propose = True
 
         if not command.backlogs or not self._replica.leads:
             return
         self.report_due.set()  # report again, in case this proposal is postponed
-        if is_due:
+        if may_propose:
             self._reported_at = self._replica.now()
             await self._replica.propose_one(Op.QUOTA, command.SerializeToString(), MEMBER.user, MEMBER.revision)
 
@@ -160,6 +161,7 @@ class Meter:
         unindexed = await self._unindexed.measure(to_scan)
         measurements = []
         for prefix in sorted(queues):
+            # `backlog_bytes` reads the scan's result from its argument while there is no complete index.
             measured = PrefixQuota(prefix=prefix, backlog_bytes=unindexed.get(prefix, 0))
             measured.backlog_bytes = max(backlog_bytes(ledger, measured), 0)
             measured.finished_bytes = max(finished_bytes(ledger, measured), 0)

@@ -6,7 +6,7 @@ an outcome.
 """
 
 from collections.abc import AsyncIterator, Sequence
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.mvcc import schema
@@ -30,6 +30,9 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
 
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 
+# A task's definition, its outcome, the mark of a failure or cancellation, and the summary of a workflow's journal.
+_KINDS_THAT_AFFECT_SIZE: Final = (TASKS, ENDS, UNSUCCESSFUL, HEADS)
+
 
 def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, int]:
     """Return the sizes to which the nearly full quotas are pruned, since at level 7 finished tasks would fill them."""
@@ -43,7 +46,7 @@ def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, 
     return limits
 
 
-async def delete_oldest_tasks(replica: Replica, needed: int) -> int:
+async def delete_oldest_tasks(replica: Replica, bytes_to_free: int) -> int:
     """Below level 7, delete completed tasks whole by firing their timers. Returns the bytes freed. Raises KvError."""
     store = replica.store
     # By default, a timer deletes a task KEEP_MS after it has finished. So this bound spares the youngest tasks.
@@ -56,9 +59,14 @@ async def delete_oldest_tasks(replica: Replica, needed: int) -> int:
             size_before = store.task_bytes
             await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
             freed += max(size_before - store.task_bytes, TASK_BYTES * len(timers))  # new tasks may have arrived
-        if freed >= needed:
+        if freed >= bytes_to_free:
             break
     return freed
+
+
+class _CountedTask(NamedTuple):
+    prefixes: list[bytes]  # those whose backlogs include the task
+    size: int
 
 
 @final
@@ -67,8 +75,8 @@ class UnindexedBacklogs:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._sizes: dict[bytes, int] = {}  # by prefix
-        self._tasks: dict[str, tuple[list[bytes], int]] = {}  # by id: the prefixes that count a task, and its size
+        self._backlogs: dict[bytes, int] = {}  # by prefix
+        self._counted_tasks: dict[str, _CountedTask] = {}  # by id
 
     async def measure(self, prefixes: frozenset[bytes]) -> dict[bytes, int]:
         """Return the backlog of each prefix. Only the changed tasks are read, unless the prefixes are new."""
@@ -78,21 +86,26 @@ class UnindexedBacklogs:
         task_rows.committed_rows = set() if prefixes else None
         budget = self._replica.store.budget()
 
-        if changed_rows is not None and prefixes == self._sizes.keys():
-            for row in changed_rows:
-                kind = row[:1]
-                if kind in (TASKS, ENDS, UNSUCCESSFUL, HEADS):
-                    self._recount(row.removeprefix(kind).decode())
-                await budget.pause_if_spent()
-            return self._sizes
+        if changed_rows is not None and prefixes == self._backlogs.keys():
+            await self._recount_changed(changed_rows, budget)
+        else:
+            await self._count_all(prefixes, budget)
+        return self._backlogs
 
-        self._sizes = dict.fromkeys(prefixes, 0)
-        self._tasks = {}
+    async def _recount_changed(self, changed_rows: set[bytes], budget: Budget) -> None:
+        for row in changed_rows:
+            kind = row[:1]
+            if kind in _KINDS_THAT_AFFECT_SIZE:
+                self._recount(row.removeprefix(kind).decode())
+            await budget.pause_if_spent()
+
+    async def _count_all(self, prefixes: frozenset[bytes], budget: Budget) -> None:
+        self._backlogs = dict.fromkeys(prefixes, 0)
+        self._counted_tasks = {}
         if prefixes:
             async for id_ in self._backlog_ids(budget):
                 self._recount(id_)
                 await budget.pause_if_spent()
-        return self._sizes
 
     async def _backlog_ids(self, budget: Budget) -> AsyncIterator[str]:
         """Yield the ids in the order of a task's life cycle, so that a task that changes meanwhile is not missed."""
@@ -104,9 +117,10 @@ class UnindexedBacklogs:
 
     def _recount(self, id_: str) -> None:
         """Replace the size with which a task was last counted by its current size."""
-        prefixes, size = self._tasks.pop(id_, ([], 0))
-        for prefix in prefixes:
-            self._sizes[prefix] -= size
+        counted = self._counted_tasks.pop(id_, None)
+        if counted is not None:
+            for prefix in counted.prefixes:
+                self._backlogs[prefix] -= counted.size
 
         rows = TaskRows(self._replica.store)
         queue = queue_of(rows, id_)
@@ -114,12 +128,12 @@ class UnindexedBacklogs:
             return
 
         key = QUEUE_KEYS + queue.encode()
-        prefixes = [prefix for prefix in self._sizes if key.startswith(prefix)]
+        prefixes = [prefix for prefix in self._backlogs if key.startswith(prefix)]
         size = _backlog_bytes(rows, id_) if prefixes else 0
         if size:
-            self._tasks[id_] = prefixes, size
+            self._counted_tasks[id_] = _CountedTask(prefixes, size)
             for prefix in prefixes:
-                self._sizes[prefix] += size
+                self._backlogs[prefix] += size
 
 
 def _backlog_bytes(rows: TaskRows, id_: str) -> int:

@@ -42,18 +42,21 @@ class Quota:
         self._alarms = alarms
         # The quota in bytes, from the flag --quota-backend-bytes. A negative value means no quota.
         self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES
-        self._receipt_bytes_max = max(self.flag // SLACK_PARTS, 0)
+        self._receipt_bytes_max = max(self.limit_bytes // SLACK_PARTS, 0)
         # Whether this member frees space by itself.
-        self.reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
+        self.reclaims = replica.config.auto_compaction_at_quota and self.limit_bytes > 0
 
         self.used_bytes = self._counted_bytes()  # the part of `stored_bytes` that counts against the quota
         self._request_bytes_max = replica.config.max_request_bytes + PUT_OVERHEAD
-        self.tight = self._is_tight()
+        self.tight = self._could_one_request_fill()
 
         self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        # True while this member's NOSPACE alarm is due to a full store. Only then does the member disarm it.
-        self.was_full = False
-        self._update_was_full(self.is_high)
+        self.disarms_when_freed = False
+        self._track_alarm(self.needs_reclaiming)
+
+    @property
+    def limit_bytes(self) -> int:
+        return self.flag
 
     @property
     def stored_bytes(self) -> int:
@@ -63,12 +66,13 @@ class Quota:
     @property
     def can_drain(self) -> bool:
         """Whether ordered subscribers may still write their progress and dead letters (see DRAINING_SHARE)."""
-        return not self.tight or self.stored_bytes < DRAINING_SHARE * self.flag
+        return not self.tight or self.stored_bytes < DRAINING_SHARE * self.limit_bytes
 
     @property
-    def is_high(self) -> bool:
+    def needs_reclaiming(self) -> bool:
         """Whether the store is so full that this member reclaims space (retention.py)."""
-        return self.reclaims and self.stored_bytes >= HIGH_SHARE * self.flag
+        limit_bytes = self.flag
+        return self.reclaims and self.stored_bytes >= HIGH_SHARE * limit_bytes
 
     def _counted_bytes(self) -> int:
         """Return the size that counts against the quota. If this member reclaims, that is current keys and tasks."""
@@ -81,17 +85,22 @@ class Quota:
     def receipt_bytes(self) -> int:
         return min(self._replica.store.receipt_bytes, self._receipt_bytes_max)
 
-    def _is_tight(self) -> bool:
-        if self.flag <= 0:
+    def _could_one_request_fill(self) -> bool:
+        limit_bytes = self.flag
+        if limit_bytes <= 0:
             return False  # the store has no quota
-        return self.used_bytes + self._request_bytes_max >= self.flag
+        return self.used_bytes + self._request_bytes_max >= limit_bytes
 
-    def _update_was_full(self, is_full: bool) -> None:
-        """Set `was_full` if the alarm is active while the store is full. It stays set until the alarm is disarmed."""
+    def _track_alarm(self, is_store_full: bool) -> None:
+        """Decide whether this member will disarm its own alarm once there is room.
+
+        It does so only if the store was full at some time while the alarm was active. An alarm that an operator has
+        raised on a half-empty store, for example, is left to the operator.
+        """
         if self._own_alarm not in self._alarms.active:
-            self.was_full = False
-        elif is_full:
-            self.was_full = True
+            self.disarms_when_freed = False
+        elif is_store_full:
+            self.disarms_when_freed = True
 
     @property
     def has_alarm(self) -> bool:
@@ -100,7 +109,7 @@ class Quota:
 
     async def disarm_if_freed(self) -> None:
         """Disarm the alarm that a full store has raised, if there is room again. Raises KvError."""
-        if self.was_full and not self.is_high:
+        if self.disarms_when_freed and not self.needs_reclaiming:
             member = self._replica.member_id
             request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
             await self._replica.propose_one(Op.ALARM, request.SerializeToString())
@@ -109,17 +118,19 @@ class Quota:
         """Update the used size after a batch has been applied, and raise the alarm if it has grown beyond the quota."""
         before = self.used_bytes
         self.used_bytes = self._counted_bytes()
-        self.tight = self._is_tight()
+        self.tight = self._could_one_request_fill()
         if not self.tight:
-            if self.was_full:
-                self._update_was_full(is_full=False)
+            if self.disarms_when_freed:
+                self._track_alarm(is_store_full=False)
             return
 
-        self._update_was_full(self.is_high)  # the log's replay after a restart may have activated the alarm
+        # The log's replay after a restart may have activated the alarm.
+        self._track_alarm(self.needs_reclaiming)
+
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
         has_grown = self.used_bytes > before
-        if has_grown and self.used_bytes >= self.flag:
+        if has_grown and self.used_bytes >= self.limit_bytes:
             self._raise_alarm(done=lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
@@ -128,24 +139,24 @@ class Quota:
         While the alarm is active, a call with an idempotency key is let through, since it may be a retry of a
         successful write. If it is not, the applier refuses it.
         """
-        fitting = []
-        is_raised = self._own_alarm in self._alarms.active
+        admitted = []
+        limit_bytes = self.flag
+        is_alarm_active = self._own_alarm in self._alarms.active
         for call, request in calls:
             size = cost(request)
-            is_refused = size > 0 and self.used_bytes + size >= self.flag
-            if is_refused and is_raised:
-                is_refused = not call.text(IDEMPOTENCY_KEY)
-            if is_refused:
-                self._raise_alarm(partial(call.fail, NO_SPACE))
+            fits = size <= 0 or self.used_bytes + size < limit_bytes
+            if fits or (is_alarm_active and call.text(IDEMPOTENCY_KEY)):
+                admitted.append((call, request))
             else:
-                fitting.append((call, request))
-        return fitting
+                self._raise_alarm(done=partial(call.fail, NO_SPACE))
+        return admitted
 
     def _raise_alarm(self, done: Callable[[], None]) -> None:
-        is_full = self.is_high  # read it now: space may be reclaimed before the alarm becomes active
+        # Read this now, since space may be reclaimed before the alarm becomes active.
+        is_store_full = self.needs_reclaiming
 
         def raised() -> None:
-            self._update_was_full(is_full)
+            self._track_alarm(is_store_full)
             done()
 
         self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)

@@ -1,8 +1,10 @@
 """Keeps queues and topics from filling the store, so that keys, locks and acknowledgements still work.
 
 A request that adds to a queue or a topic is refused if it would fill the store beyond a share of its quota. Work that
-is under way may go further than new work, which gives it room to finish. A *large* tenant (tenants.py) is stopped
-before all others, so that it cannot stop them.
+is under way may go further than new work, which gives it room to finish. A *tenant* is a team's queues together, or any
+other queue alone. A tenant with a large part of the store (tenants.py) is stopped first, so that it cannot stop others.
+
+For example, in a store that is 92 % full, a large tenant can store results but submit no tasks. Others can do both.
 
 The store's quota is a setting, so each member checks its own clients' requests before it proposes them. It counts those
 that are still in flight, since otherwise a burst would be admitted before any of it is stored.
@@ -51,7 +53,7 @@ LOG_SECONDS: Final = 60.0
 
 _REMEDY: Final = "delete tasks or dead letters, or raise quota-backend-bytes"
 # Workers and consumers of every release wait after this error, and keep the outcome that they want to report.
-WAIT: Final = rate_limited(f"the store is nearly full; {_REMEDY}", RETRY_MS)
+RETRY_LATER: Final = rate_limited(f"the store is nearly full; {_REMEDY}", RETRY_MS)
 ABOVE_QUOTA: Final = quota_exceeded(f"the store is nearly full, and the queue stores more than its quota; {_REMEDY}")
 
 
@@ -78,13 +80,13 @@ class Reserve:
         """Return the proposals that leave the reserve free, and refuse the others."""
         if self._quota.has_alarm:
             return proposals  # the reserve is gone, and the alarm lets through only what drains the queues
-        return [proposal for proposal in proposals if self._admit(proposal)]
+        return [proposal for proposal in proposals if self._admit_or_refuse(proposal)]
 
     def has_room(self, queue: str, size: int, planned: int) -> bool:
         """Whether the queue may get a new task of this size, after `planned` bytes that are not in flight yet."""
         return self._space_error(Demand(Counter({queue: size}), other_bytes=planned, is_new_work=True)) is None
 
-    def _admit(self, proposal: Proposal) -> bool:
+    def _admit_or_refuse(self, proposal: Proposal) -> bool:
         """Count the proposal as in flight and return True, or fail it and return False."""
         # Searching the encoded request for the prefix of topics spares ordinary writes the decoding.
         if proposal.op not in (Op.TASK, Op.KEYS) and TOPIC_KEYS not in proposal.raw:
@@ -102,14 +104,14 @@ class Reserve:
             demand.messages[key] = max(size - self._in_flight.messages[key], 0)
 
         refusal = self._space_error(demand) if is_producer else None
-        if refusal is None or self._is_repeat(proposal):
+        if refusal is None or self._was_applied_before(proposal):
             self._count_in_flight(demand, sign=1)
             proposal.done = partial(self._release, demand, proposal.done)
             return True
 
         self._note_refusal()
         if demand.is_report:  # a worker reports the outcome of a task
-            proposal.done(WAIT)
+            proposal.done(RETRY_LATER)
         else:
             proposal.done(self._permission_error(request) or refusal)
         return False
@@ -122,7 +124,7 @@ class Reserve:
         identity = Identity(request.user, request.auth_revision)
         return refuse_isolated(store.auth, request.task, identity, TaskRows(store), self._replica.tasks.ledger)
 
-    def _is_repeat(self, proposal: Proposal) -> bool:
+    def _was_applied_before(self, proposal: Proposal) -> bool:
         """Whether a request with this idempotency key has been applied before, so that this one adds nothing."""
         tag = proposal.idempotency_tag
         return bool(tag) and self._replica.receipts.has_receipt(tag, proposal.user)
@@ -132,7 +134,7 @@ class Reserve:
         if self._fits(demand.size, LARGE_TENANTS.of(demand)):
             return None
         for queue, size in demand.queues.items():
-            if is_large(self._replica, self._quota.flag, queue, size + self._in_flight.queues[queue]):
+            if is_large(self._replica, self._quota.limit_bytes, queue, size + self._in_flight.queues[queue]):
                 return ABOVE_QUOTA if own_limits(self._replica.store.quotas, queue) else NO_SPACE
         return None if self._fits(demand.size, ALL_TENANTS.of(demand)) else NO_SPACE
 
@@ -161,7 +163,7 @@ class Reserve:
         log.warning(
             "refusing tasks or messages because the store is nearly full",
             used_bytes=self._quota.used_bytes,
-            quota_bytes=self._quota.flag,
+            quota_bytes=self._quota.limit_bytes,
             largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
             what_to_do=_REMEDY,
         )

@@ -80,19 +80,19 @@ def plan(usage: Usage, policies: Policies) -> Deletions:
 
     Topic keys are the last resort, so the caller plans again after it has pruned the tasks.
     """
-    task_bytes = _tasks_beyond_limits(usage, policies)
+    task_bytes = _task_bytes_beyond_limits(usage, policies)
     quota = policies.store_bytes
     if not quota or usage.stored_bytes < HIGH_SHARE * quota:
         return Deletions(history=policies.history, topics=policies.topics, task_bytes=task_bytes)
 
-    for queue, size in _tasks_for_store(usage, quota).items():
+    for queue, size in _task_bytes_to_free(usage, quota).items():
         task_bytes[queue] = max(size, task_bytes.get(queue, 0))
     return Deletions(
         history=policies.history,
         topics=policies.topics,
         task_bytes=task_bytes,
         old_bytes_kept=_old_bytes_kept(usage, quota),
-        topic_key_bytes=_topic_keys_for_store(usage, quota),
+        topic_key_bytes=_topic_key_bytes_to_free(usage, quota),
         topic_key_bytes_kept=quota // SLACK_PARTS,
     )
 
@@ -116,14 +116,14 @@ def _old_bytes_kept(usage: Usage, quota: int) -> int | None:
     return _recent_bytes(usage, quota)
 
 
-def _topic_keys_for_store(usage: Usage, quota: int) -> int:
+def _topic_key_bytes_to_free(usage: Usage, quota: int) -> int:
     """Return how many bytes of topic keys must go to make room in the store."""
     if _is_compaction_enough(usage, quota):
         return 0
     return usage.live_bytes - int(TOPIC_TARGET_SHARE * quota)
 
 
-def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
+def _task_bytes_to_free(usage: Usage, quota: int) -> dict[str, int]:
     """Take space from the largest tenants, and within each tenant from its largest queues."""
     stored_bytes = usage.stored_bytes
     old_bytes_kept = _old_bytes_kept(usage, quota)
@@ -142,23 +142,27 @@ def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
     task_bytes: dict[str, int] = {}
     for tenant, share in shares(sizes, needed).items():
         task_bytes |= shares(tenants[tenant], share)
-    if usage.live_bytes > CROWDED_SHARE * quota and beyond_slack <= 0:
+
+    is_crowded = usage.live_bytes > CROWDED_SHARE * quota
+    is_only_slack_left = beyond_slack <= 0
+    if is_crowded and is_only_slack_left:
         task_bytes |= {queue.name: queue.prunable_bytes for queue in usage.queues if queue.is_large}
     return task_bytes
 
 
-def _tasks_beyond_limits(usage: Usage, policies: Policies) -> dict[str, int]:
+def _task_bytes_beyond_limits(usage: Usage, policies: Policies) -> dict[str, int]:
     """Return the bytes to prune in each queue, so that every quota keeps to its `max_finished_bytes`."""
-    covered: dict[bytes, dict[str, int]] = {}  # a quota's prefix -> queue -> prunable bytes
+    queues_by_prefix: dict[bytes, dict[str, int]] = {}  # a quota's prefix -> queue -> prunable bytes
     for queue in usage.queues:
         for prefix in queue.prefixes:
-            covered.setdefault(prefix, {})[queue.name] = queue.prunable_bytes
+            queues_by_prefix.setdefault(prefix, {})[queue.name] = queue.prunable_bytes
 
     task_bytes: dict[str, int] = {}
-    # Inner prefixes come first, because what they give up also counts for the prefixes around them.
-    for prefix in sorted(covered.keys() & policies.finished_bytes.keys(), reverse=True):
-        planned = {name: task_bytes.get(name, 0) for name in covered[prefix]}
-        sizes = {name: size - planned[name] for name, size in covered[prefix].items()}
+    # Inner prefixes come first. If a/b/ is 10 bytes over its limit and a/ is 15 over, then a/b/ gives up 10, which
+    # also count for a/. Only the other 5 are taken from all queues under a/.
+    for prefix in sorted(queues_by_prefix.keys() & policies.finished_bytes.keys(), reverse=True):
+        planned = {name: task_bytes.get(name, 0) for name in queues_by_prefix[prefix]}
+        sizes = {name: size - planned[name] for name, size in queues_by_prefix[prefix].items()}
         excess = usage.finished_bytes[prefix] - sum(planned.values()) - policies.finished_bytes[prefix]
         for name, size in shares(sizes, excess).items():
             task_bytes[name] = planned[name] + size

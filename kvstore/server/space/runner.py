@@ -23,32 +23,32 @@ class Job:
 
     name: str  # completes "could not ..." in the log
     step: Callable[[], Awaitable[bool | None]]  # returns True if it is making progress; raises KvError
-    pause: float = 0  # the least seconds between two steps
+    pause_seconds: float = 0  # the least seconds between two steps
     # Unless the step has returned True, the job then waits longer:
-    rest: float = 0  # for this multiple of the step's duration,
-    idle: float = 0  # and then for these seconds, or until `due` is set
-    due: asyncio.Event = field(default_factory=asyncio.Event)
+    rest_factor: float = 0  # for this multiple of the step's duration,
+    idle_seconds: float = 0  # and then for these seconds, or until `wakeup` is set
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 async def run(replica: Replica, job: Job) -> None:
     """Run the job until this call is cancelled. A failure that repeats is logged once."""
-    failure = ""
+    last_failure = ""
     while True:
         start = replica.now()
         try:
-            is_busy = await job.step()
+            is_making_progress = await job.step()
         except KvError as error:
-            if error.message != failure and error not in INTERRUPTIONS:
+            if error.message != last_failure and error not in INTERRUPTIONS:
                 log.warning(f"could not {job.name}", reason=error.message)
-            failure = error.message
-            await asyncio.sleep(max(job.pause, RETRY_SECONDS))
+            last_failure = error.message
+            await asyncio.sleep(max(job.pause_seconds, RETRY_SECONDS))
             continue
 
-        failure = ""
-        if is_busy:
-            await asyncio.sleep(job.pause)
+        last_failure = ""
+        if is_making_progress:
+            await asyncio.sleep(job.pause_seconds)
             continue
-        rest = min(job.rest * (replica.now() - start), REST_SECONDS_MAX)
-        await asyncio.sleep(max(job.pause, rest))
-        await is_set_within(job.due, job.idle)
-        job.due.clear()
+        rest_seconds = min(job.rest_factor * (replica.now() - start), REST_SECONDS_MAX)
+        await asyncio.sleep(max(job.pause_seconds, rest_seconds))
+        await is_set_within(job.wakeup, job.idle_seconds)
+        job.wakeup.clear()

@@ -20,42 +20,54 @@ from kvstore.mvcc.store import MvccStore
 PRECISION: Final = 1024  # number of newest messages counted exactly; older counts are accurate to 1/PRECISION
 
 
-class _Sample(NamedTuple):
+class _Point(NamedTuple):
     """The running totals just before one message."""
 
-    row: bytes  # the row of a message's event
-    messages: int  # the number of the topic's messages before this one; `size` is their bytes
-    size: int
+    row: bytes  # the row of the message's event
+    messages_before: int
+    bytes_before: int
 
 
 @final
 class Series:
-    """The messages of one topic. The current totals less those of a sample give the amount from that sample on."""
+    """Tells how many messages and bytes one topic has from a given message on.
+
+    For example, messages of 10, 20 and 30 bytes have points with 0, 10 and 30 bytes before them, and the total is 60.
+    So the topic has 60 - 10 = 50 bytes from the second message on.
+    """
 
     def __init__(self) -> None:
-        self._points: list[_Sample] = []  # the samples, oldest first
-        self._messages = self._size = 0  # the totals of all messages ever added, including dropped ones
+        self._points: list[_Point] = []  # oldest first
+        # The totals never decrease, even when messages are dropped.
+        self._total_messages = 0
+        self._total_bytes = 0
         self.last_deletion = 0  # the revision in which a key was last deleted
 
     def add(self, row: bytes, size: int) -> None:
-        self._points.append(_Sample(row, self._messages, self._size))
-        self._messages += 1
-        self._size += size
-        if self._messages % (4 * PRECISION) == 0:
+        self._points.append(_Point(row, self._total_messages, self._total_bytes))
+        self._total_messages += 1
+        self._total_bytes += size
+        if self._total_messages % (4 * PRECISION) == 0:
             self._thin_out()
 
     def _thin_out(self) -> None:
-        """Drop some older samples, so that memory grows only logarithmically with the number of messages."""
-        kept = self._points[:1]
-        for sample, following in pairwise(self._points[1:]):
-            gap_without_sample = following.messages - kept[-1].messages
-            newer_messages = self._messages - following.messages
-            if gap_without_sample * PRECISION > newer_messages:
-                kept.append(sample)
-        self._points[:-1] = kept[: len(self._points) - 1]  # the newest sample always stays
+        """Drop some older points, so that memory grows only logarithmically with the number of messages.
+
+        Where 100 * PRECISION newer messages follow, the points may be 100 messages apart. The oldest point and the
+        newest always stay.
+        """
+        if len(self._points) <= 2:
+            return
+        kept = [self._points[0]]
+        for point, next_point in pairwise(self._points[1:]):
+            gap_without_point = next_point.messages_before - kept[-1].messages_before
+            newer_messages = self._total_messages - next_point.messages_before
+            if gap_without_point * PRECISION > newer_messages:
+                kept.append(point)
+        self._points = [*kept, self._points[-1]]
 
     def drop_before(self, row: bytes) -> None:
-        del self._points[: bisect_left(self._points, row, key=lambda sample: sample.row)]
+        del self._points[: bisect_left(self._points, row, key=lambda point: point.row)]
 
     def has_before(self, row: bytes) -> bool:
         return bool(self._points) and self._points[0].row < row
@@ -63,25 +75,27 @@ class Series:
     @property
     def size(self) -> int:
         """The bytes of the messages' keys and values. Old messages are only sampled, so this may be slightly low."""
-        return self._size - self._points[0].size if self._points else 0
+        return self._total_bytes - self._points[0].bytes_before if self._points else 0
 
     def first_to_keep(self, messages: int, size: int) -> int:
         """Return the latest revision from which the topic has at least `messages` messages or `size` bytes.
 
         Returns 0 if the topic reaches neither limit. A limit of 0 means no limit.
         """
-        # For each limit, count the samples from which on the topic reaches that limit.
-        by_count = 0
-        by_size = 0
+        # The topic reaches a limit from each of its oldest points on. Count those points.
+        points_by_count = 0
         if messages:
-            by_count = bisect_right(self._points, self._messages - messages, key=lambda sample: sample.messages)
+            excess_messages = self._total_messages - messages
+            points_by_count = bisect_right(self._points, excess_messages, key=lambda point: point.messages_before)
+        points_by_size = 0
         if size:
-            by_size = bisect_right(self._points, self._size - size, key=lambda sample: sample.size)
+            excess_bytes = self._total_bytes - size
+            points_by_size = bisect_right(self._points, excess_bytes, key=lambda point: point.bytes_before)
 
-        position = max(by_count, by_size)  # the stricter limit decides
-        if not position:
+        point_count = max(points_by_count, points_by_size)  # the stricter limit decides
+        if point_count == 0:
             return 0
-        revision, _ = schema.split_event(self._points[position - 1].row)
+        revision, _ = schema.split_event(self._points[point_count - 1].row)
         return revision
 
 
@@ -91,7 +105,7 @@ class Tally:
 
     def __init__(self, prefixes: frozenset[bytes] = frozenset(), start: bytes = schema.EVENT) -> None:
         self.prefixes = prefixes
-        # Keyed by (prefix in `prefixes`, topic prefix)
+        # A prefix may cover several topics, and each gets a series. The key is (the prefix, the topic's own prefix).
         self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)
         self._prefix_lengths = {len(prefix) for prefix in prefixes}
         self._next_row = start  # the first event row that has not been counted
@@ -104,7 +118,7 @@ class Tally:
         """Count the messages that have been written since the last call."""
         end = schema.event_from(store.current_revision + 1)
         if self.prefixes:
-            await self._read(store, TOPIC_KEYS, self._next_row, end)
+            await self._count_events(store, TOPIC_KEYS, self._next_row, end)
         self._next_row = max(self._next_row, end)
 
     async def set_topics(self, store: MvccStore, prefixes: frozenset[bytes]) -> None:
@@ -116,18 +130,18 @@ class Tally:
         self._prefix_lengths = {len(prefix) for prefix in prefixes}
         budget = store.background_budget()
         for prefix in sorted(added):
-            await self._read(store, prefix, schema.EVENT, self._next_row)
+            await self._count_events(store, prefix, schema.EVENT, self._next_row)
             await budget.pause_if_spent()
 
-    async def _read(self, store: MvccStore, prefix: bytes, first: bytes, end: bytes) -> None:
+    async def _count_events(self, store: MvccStore, prefix: bytes, first: bytes, end: bytes) -> None:
         search = EventSearch(prefix, schema.after(prefix), first, end)
         budget = store.background_budget()
         while not search.done:
             for row, event in search.step(store):
-                self._add(store, row, event)
+                self._count_event(store, row, event)
             await budget.pause_if_spent()
 
-    def _add(self, store: MvccStore, row: bytes, event: bytes) -> None:
+    def _count_event(self, store: MvccStore, row: bytes, event: bytes) -> None:
         key = event_key(event)
         topic = topic_prefix(key)
         if not topic:

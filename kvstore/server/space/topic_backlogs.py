@@ -1,7 +1,9 @@
 """Measures the backlogs of topics: the messages that some subscription has not acknowledged, and message ids.
 
-A message is the *event* of a put. The rows of events sort by revision, so offsets are compared as rows. A `source` is
-the stored definition of a subscription.
+For example, a topic has the messages 1 to 9. Its slowest consumer group has read up to 6, and still has 4 in its queue.
+The backlog is then the *unread* messages 7 to 9, plus the *queued* message 4.
+
+A message is stored as the *event* of a put. The rows of events sort by revision, so offsets are compared as rows.
 """
 
 from collections import Counter
@@ -28,8 +30,13 @@ from kvstore.state.topics.selection import may_read
 
 
 class _Offset(NamedTuple):
-    source: Subscription
+    subscription: Subscription
     row: bytes  # the event row of its first unread message
+
+
+class _Message(NamedTuple):
+    key: bytes
+    size: int
 
 
 @final
@@ -39,8 +46,8 @@ class TopicBacklogs:
         self._store = replica.store
         self._tally = Tally()  # the running totals of each topic's messages
         # The subscription ids when `_tally` was built. A seek changes the id, which forces a rebuild.
-        self._tallied_for: list[int] = []
-        self._queued: dict[bytes, tuple[bytes, int]] = {}  # by event row: the key and size of a dispatched message
+        self._tallied_subscription_ids: list[int] = []
+        self._queued: dict[bytes, _Message] = {}  # the messages in the groups' queues, by event row
 
     async def measure(self, prefixes: frozenset[bytes]) -> Counter[bytes]:
         """Return the bytes under each prefix that some subscription has not acknowledged."""
@@ -54,18 +61,20 @@ class TopicBacklogs:
         first_unread: dict[tuple[bytes, bytes], bytes] = {}  # an event row, by (prefix, topic)
         after_all_events = schema.after(schema.EVENT)
         for (prefix, topic), series in self._tally.series.items():
-            narrower_prefix = max(prefix, topic, key=len)  # one of the two begins with the other
-            rows = [offset.row for offset in offsets if may_read(offset.source, narrower_prefix)]
+            # A quota's prefix may cover several topics, or only some keys of one topic.
+            narrower_prefix = max(prefix, topic, key=len)
+            rows = [offset.row for offset in offsets if may_read(offset.subscription, narrower_prefix)]
             first_unread[prefix, topic] = min(rows, default=after_all_events)
             series.drop_before(first_unread[prefix, topic])
             sizes[prefix] += series.size
             await budget.pause_if_spent()
 
         # Earlier messages count while they are in the queue of a consumer group.
-        await self._read_queues([offset.source.name for offset in offsets], budget)
+        await self._update_queued([offset.subscription.name for offset in offsets], budget)
         for row, (key, size) in self._queued.items():
             for prefix in self._tally.covering(key):
-                if row < first_unread.get((prefix, topic_prefix(key)), end):
+                is_counted_as_unread = row >= first_unread.get((prefix, topic_prefix(key)), end)
+                if not is_counted_as_unread:
                     sizes[prefix] += size
             await budget.pause_if_spent()
         return sizes
@@ -75,46 +84,49 @@ class TopicBacklogs:
         if not prefixes:
             return []
         offsets = []
-        for source in list(self._replica.tasks.ledger.subscriptions.values()):
-            if source.kind != Change.DELETE and any(may_read(source, prefix) for prefix in prefixes):
-                offsets.append(_Offset(source, self._first_unread(source)))
+        for subscription in list(self._replica.tasks.ledger.subscriptions.values()):
+            receives_puts = subscription.kind != Change.DELETE
+            if receives_puts and any(may_read(subscription, prefix) for prefix in prefixes):
+                offsets.append(_Offset(subscription, self._first_unread_row(subscription)))
             await budget.pause_if_spent()
         return offsets
 
     async def _update_tally(self, prefixes: frozenset[bytes], offsets: list[_Offset], end: bytes) -> None:
         """Count the new messages. If the prefixes or the subscriptions have changed, recount from the oldest offset."""
-        ids = [offset.source.id for offset in offsets]
-        is_outdated = prefixes != self._tally.prefixes or ids != self._tallied_for
+        ids = [offset.subscription.id for offset in offsets]
+        is_outdated = prefixes != self._tally.prefixes or ids != self._tallied_subscription_ids
         if is_outdated or not offsets:
             rows = [offset.row for offset in offsets]
             self._tally = Tally(prefixes, start=min([end, *rows]))
-            self._tallied_for = ids
+            self._tallied_subscription_ids = ids
         await self._tally.catch_up(self._store)
 
-    def _first_unread(self, source: Subscription) -> bytes:
+    def _first_unread_row(self, subscription: Subscription) -> bytes:
         """Return the event row of the subscription's first unread message. Dispatched messages count as read."""
-        offset = offset_of(self._store, source)
-        row = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
-        for deferred_key in source.deferred:  # a slow key has an offset of its own, behind the subscription's
+        offset = offset_of(self._store, subscription)
+        row = max(row_after(offset), schema.event_from(resume_revision(subscription, offset)))
+        for deferred_key in subscription.deferred:  # a slow key has an offset of its own, behind the subscription's
             row = min(row, row_after(deferred_key.place))
-        first_revision = self._store.horizon.highest(*range_bounds(source.key, source.range_end))
+        first_revision = self._store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
         return max(row, schema.event_from(first_revision))  # pruned messages do not count
 
-    async def _read_queues(self, names: list[str], budget: Budget) -> None:
+    async def _update_queued(self, names: list[str], budget: Budget) -> None:
         """Update `_queued` from the queues of these subscriptions. Only the events of new messages are read."""
-        known = self._queued
+        previous = self._queued
         self._queued = {}
         for name in names:
             async for delivery in queued(self._store, name, budget):
-                # A task that is not a message gets revision 0, which has no event and is therefore skipped below.
-                revision, sub = message_offset(delivery.item) or (0, 0)
-                row = schema.event_row(revision, sub)
-                if row in known:
-                    self._queued[row] = known[row]
+                task_id = delivery.item
+                offset = message_offset(task_id)
+                if offset is None:  # the task is not a message
+                    continue
+                row = schema.event_row(*offset)
+                if row in previous:
+                    self._queued[row] = previous[row]
                     continue
                 event = self._store.get(row)
                 if event and not is_delete(event):
-                    self._queued[row] = event_key(event), stored_bytes(event_kv(event))
+                    self._queued[row] = _Message(event_key(event), stored_bytes(event_kv(event)))
                     await budget.pause_if_spent()
 
 

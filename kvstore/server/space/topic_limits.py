@@ -30,12 +30,36 @@ class _Sample(NamedTuple):
 
 
 @final
+class _RevisionAges:
+    """Remembers roughly when revisions were written, for one topic's age limit.
+
+    Normally the history has the time of each revision. But a key's newest message outlives the pruning of the history,
+    and its age is then known only from these samples.
+    """
+
+    def __init__(self) -> None:
+        self._samples: list[_Sample] = []  # oldest first
+
+    def add(self, sample: _Sample, interval: int) -> None:
+        """Keep the sample if at least `interval` has passed since the previous one."""
+        if not self._samples or sample.time >= self._samples[-1].time + interval:
+            self._samples.append(sample)
+
+    def pop_until(self, cutoff_time: int) -> int | None:
+        """Forget the samples up to `cutoff_time`, and return the newest of their revisions, if there are any."""
+        revision = None
+        while self._samples and self._samples[0].time <= cutoff_time:
+            revision = self._samples.pop(0).revision
+        return revision
+
+
+@final
 class TopicLimiter:
     def __init__(self, replica: Replica, history: HistoryPruner) -> None:
         self._replica = replica
         self._history = history
-        self._tally = Tally()
-        self._samples: dict[str, list[_Sample]] = {}  # by topic, oldest first
+        self._tally = Tally()  # the running totals of each topic's messages
+        self._ages: dict[str, _RevisionAges] = {}  # by topic
 
     async def enforce(self, topics: Sequence[TopicLimits]) -> None:
         """Drop the messages that exceed their topic's limits. Raises KvError."""
@@ -43,11 +67,11 @@ class TopicLimiter:
         limits = {topic_key(limit.topic): limit for limit in topics}
         await self._tally.catch_up(store)
         await self._tally.set_topics(store, frozenset(limits))
-        self._samples = {limit.topic: self._samples.get(limit.topic, []) for limit in limits.values()}
+        self._ages = {limit.topic: self._ages.get(limit.topic, _RevisionAges()) for limit in limits.values()}
 
         starts: dict[bytes, int] = {}  # by a topic's prefix: its new first revision
         for prefix, limit in limits.items():
-            start = self._start(self._messages_of(prefix), limit)
+            start = self._choose_start(self._messages_of(prefix), limit)
             is_still_set = limit in store.history.topics  # the limit may have changed during an `await`
             if is_still_set and self._frees_space(prefix, start):
                 keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
@@ -56,7 +80,7 @@ class TopicLimiter:
 
         if starts:
             horizon = Horizon(topics=starts)
-            await self._history.subscriptions.prepare_topics(horizon)
+            await self._history.subscriptions.record_topic_gaps(horizon)
             command = HistoryCommand(forget_by_key=horizon.encode())
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
         for prefix, start in starts.items():
@@ -74,31 +98,25 @@ class TopicLimiter:
         passes_deletion = current_start < series.last_deletion < start
         return passes_deletion or series.has_before(schema.event_from(start))
 
-    def _start(self, series: Series, limit: TopicLimits) -> int:
+    def _choose_start(self, series: Series, limit: TopicLimits) -> int:
         """Return the revision at which the topic should begin, or 0 if no limit is reached. Updates the samples."""
         store = self._replica.store
         start = series.first_to_keep(limit.max_messages, limit.max_bytes)
-        if limit.max_age_ms:
-            cutoff_time = self._history.now() - limit.max_age_ms * MILLISECOND
-            revision = newest_at(store, cutoff_time)
-            if 0 < time_of(store, revision) <= cutoff_time:  # changes restored from a snapshot file have time 0
-                start = max(start, revision + 1)
-            start = max(start, self._advance_samples(limit, cutoff_time))
-        return start
+        if not limit.max_age_ms:
+            return start
 
-    def _advance_samples(self, limit: TopicLimits, cutoff_time: int) -> int:
-        """Take a sample if one is due, and drop those up to `cutoff_time`. Return the revision after them, or 0.
+        max_age = limit.max_age_ms * MILLISECOND
+        cutoff_time = self._history.time_for_age_limits() - max_age
+        expired_by_history = newest_at(store, cutoff_time)
+        written_at = time_of(store, expired_by_history)
+        has_time = written_at > 0  # changes restored from a snapshot file have none
+        if has_time and written_at <= cutoff_time:
+            start = max(start, expired_by_history + 1)
 
-        The samples tell the age of a message whose timestamp the history no longer has. That happens because a key's
-        newest message outlives pruning.
-        """
-        store = self._replica.store
-        samples = self._samples[limit.topic]
-        interval = limit.max_age_ms * MILLISECOND // SLACK  # about SLACK samples cover the maximum age
-        if not samples or last_time(store) >= samples[-1].time + interval:
-            samples.append(_Sample(last_time(store), store.current_revision))
-
-        start = 0
-        while samples and samples[0].time <= cutoff_time:
-            start = samples.pop(0).revision + 1
+        ages = self._ages[limit.topic]
+        interval = max_age // SLACK  # about SLACK samples cover the maximum age
+        ages.add(_Sample(last_time(store), store.current_revision), interval)
+        expired_by_samples = ages.pop_until(cutoff_time)
+        if expired_by_samples is not None:
+            start = max(start, expired_by_samples + 1)
         return start

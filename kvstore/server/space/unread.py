@@ -27,7 +27,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import message_revision, row_after
 from kvstore.state.topics.selection import is_reclaimed, is_wanted, pattern_of
 
-_CHUNK: Final = 4096  # how many events are read and then matched against all subscriptions at once
+_CHUNK_EVENTS: Final = 4096  # how many events are read and then matched against all subscriptions at once
 
 
 async def queued(store: MvccStore, name: str, budget: Budget) -> AsyncGenerator[Delivery, None]:
@@ -74,17 +74,20 @@ async def _task_rows(
 class Search:
     """A search for a subscription's first matching change after its offset."""
 
-    source: Subscription
+    subscription: Subscription
     offset: Place
-    start: bytes  # the event row at which the search begins
+    first_revision: int  # the revision at which the subscription resumes
+    first_row: bytes  # the event row at which the search begins; the offset may lie inside `first_revision`
     low: bytes  # the subscription reads the keys [low, high)
     high: bytes | None  # None if the range has no end
-    match: bytes = b""  # the event row of the change that was found; empty while there is none
+    found_row: bytes | None = None  # the event row of the change, once it has been found
 
     @staticmethod
-    def of(source: Subscription, offset: Place, first_revision: int) -> "Search":
-        start = max(row_after(offset), schema.event_row(first_revision, 0))
-        return Search(source, offset, start, *range_bounds(source.key, source.range_end))
+    def of(subscription: Subscription, offset: Place, first_revision: int) -> "Search":
+        first_row = max(row_after(offset), schema.event_row(first_revision, 0))
+        return Search(
+            subscription, offset, first_revision, first_row, *range_bounds(subscription.key, subscription.range_end)
+        )
 
 
 class _Event(NamedTuple):
@@ -97,32 +100,32 @@ class _Event(NamedTuple):
 async def search_all(store: MvccStore, searches: Sequence[Search], end_revision: int) -> None:
     """Run all searches up to `end_revision` in one pass over the events, so that idle subscriptions are cheap.
 
-    Each search gets its result in its `match`.
+    Each search gets its result in its `found_row`.
 
     The pass also covers pruned revisions, where only the newest put of each key remains. Finding such a put shows that
     the subscription has missed a change. Missed changes of deleted keys cannot be detected this way.
     """
     budget = store.background_budget()
     end = schema.event_from(end_revision)
-    not_started = sorted(searches, key=lambda search: search.start, reverse=True)  # the earliest comes last
+    not_started = sorted(searches, key=lambda search: search.first_row, reverse=True)  # the earliest comes last
     active: list[Search] = []
     next_row = b""
     while active or not_started:
-        count = _CHUNK
+        count = _CHUNK_EVENTS
         if not active:
             # Skip to the next search. It usually matches its first event, so read only that one.
-            next_row = not_started[-1].start
+            next_row = not_started[-1].first_row
             count = 1
         events, next_row = await _read_chunk(store, next_row, end, count, budget)
         if not events:
             return
 
-        while not_started and not_started[-1].start < next_row:
+        while not_started and not_started[-1].first_row < next_row:
             active.append(not_started.pop())
         for search in active:
-            search.match = _first_match(store, search, events)
+            search.found_row = _first_wanted_row(store, search, events)
             await budget.pause_if_spent()
-        active = [search for search in active if not search.match]
+        active = [search for search in active if search.found_row is None]
 
 
 async def _read_chunk(
@@ -144,41 +147,49 @@ async def _read_chunk(
     return sorted(events), next_row
 
 
-def _first_match(store: MvccStore, search: Search, events: list[_Event]) -> bytes:
-    """Return the row of the earliest event that the subscription would receive, or b"". `events` is in key order."""
-    # Select the events of the subscription's keys. The tuple (key,) sorts before every event of that key.
-    first = bisect_left(events, (search.low,))
-    end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
-    if first == end:
-        return b""  # Return before compiling the pattern, so that idle subscriptions cost little.
+def _first_wanted_row(store: MvccStore, search: Search, events: list[_Event]) -> bytes | None:
+    """Return the row of the earliest event that the subscription would receive. `events` is in key order."""
+    candidates = _events_of_keys(events, search.low, search.high)
+    if not candidates:
+        return None  # Return before compiling the pattern, so that idle subscriptions cost little.
 
-    pattern = pattern_of(search.source)
-    first_revision = store.horizon.highest(search.low, search.high)
-    match = b""
-    for event in events[first:end]:
-        if event.row < search.start:
+    topic_pattern = pattern_of(search.subscription)  # None for a subscription to plain keys
+    history_start = store.horizon.highest(search.low, search.high)
+    earliest_row: bytes | None = None
+    for event in candidates:
+        if event.row < search.first_row:
             continue
-        if match and event.row >= match:
+        if earliest_row is not None and event.row >= earliest_row:
             continue
-        if event.is_reclaimed and pattern is not None:
+        if event.is_reclaimed and topic_pattern is not None:
             continue  # subscriptions to topics skip the deletions that only free space
-        if search.source.kind not in (Change.ANY, event.kind) or not is_wanted(pattern, event.key):
+        if search.subscription.kind not in (Change.ANY, event.kind) or not is_wanted(topic_pattern, event.key):
             continue
 
-        # Ignore an event that `events_of` skips as pruned, since subscribers would never receive it.
+        # A topic's limits may prune its keys beyond the start of the history. No subscriber receives such an event.
         revision, _ = schema.split_event(event.row)
-        is_skipped = first_revision <= revision < store.pruned.at(event.key)
-        if not is_skipped:
-            match = event.row
-    return match
+        is_dropped_by_limit = history_start <= revision < store.pruned.at(event.key)
+        if not is_dropped_by_limit:
+            earliest_row = event.row
+    return earliest_row
+
+
+def _events_of_keys(events: list[_Event], low: bytes, high: bytes | None) -> list[_Event]:
+    """Return the events of the keys [low, high). The tuple (key,) sorts before every event of that key."""
+    first = bisect_left(events, (low,))
+    end = len(events) if high is None else bisect_left(events, (high,), first)
+    return events[first:end]
 
 
 def may_hide_unread(store: MvccStore, search: Search) -> bool:
     """Whether pruning may have removed an earlier, unread change of the key that the search found.
 
-    Call this only if the change that was found is at the first revision of the history.
+    Call this only if the search has ended at the first revision of the history. For example, a key was put at the
+    revisions 7 and 10, and the history begins at 10. The put at 7 is gone, but the key's version shows that it existed.
     """
-    event = store.get(search.match)
+    if search.found_row is None:
+        return False
+    event = store.get(search.found_row)
     if event is None:
         return True
     if is_delete(event):

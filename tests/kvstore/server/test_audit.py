@@ -315,7 +315,7 @@ async def test_rule_for_a_queue_covers_attempts_and_signals(tmp_path: Path) -> N
     ],
 )
 def test_rule_with_a_prefix_covers_requests_without_its_key(message: Any, covered: str, other: str | None) -> None:
-    ranges = Description(type(message), message.SerializeToString(), "write").ranges
+    ranges = Description(type(message), message.SerializeToString(), "write").accesses
     for prefix in filter(None, (covered, other)):
         rule = AuditRule(prefixes=(f"kvstore/{prefix}".encode(),))
         assert any(rule.matches(kind, "", low, high) for kind, low, high in ranges) == (prefix == covered)

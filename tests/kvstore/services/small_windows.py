@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.mvcc import schema
-from kvstore.server.space import subscription_holds
+from kvstore.server.space import subscription_checks
 from kvstore.services.topics import dispatch, dispatchers
 from tests.kvstore.services.member import RunningMember
 
@@ -18,7 +18,7 @@ async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         monkeypatch.setattr(dispatch, name, value)
     for name in ("POLL_SECONDS", "RETRY_SECONDS"):
         monkeypatch.setattr(dispatchers, name, 0.005)
-    monkeypatch.setattr(subscription_holds, "ITEMS_MAX", 3)
+    monkeypatch.setattr(subscription_checks, "ITEMS_MAX", 3)
     async with RunningMember(tmp_path / "state") as member:
         await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
         yield member

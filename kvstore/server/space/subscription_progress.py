@@ -1,0 +1,195 @@
+"""Finds how far subscriptions have read, and so which part of the history each one still needs.
+
+A change that a subscription wants is at first *unread*: it lies after the subscription's offset. For a consumer group
+it then becomes a message in the group's queue, and a dead letter if it fails. Queued messages and dead letters only
+refer to the history, so they need it too. For example:
+
+    revision 10   a dead letter                               first_needed
+    revision 20   a queued message                            first_pending
+    revision 31   the first revision after the offset         resume_revision
+    revision 80   the next change of the subscription's keys  first_unread
+
+A *horizon* is the revision at which the history begins, which may differ by key range.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final, NamedTuple, final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.history_pb2 import Place
+from kvstore.pb.tasks_pb2 import (
+    Delivery,
+    Subscription,
+)
+from kvstore.server.replica import Replica
+from kvstore.server.space.unread import Search, may_hide_unread, oldest_dead_letter, queued, search_all
+from kvstore.state.tasks.tables.consumer_groups import next_revision
+from kvstore.state.topics.gaps import message_revision, resume_revision
+from kvstore.state.topics.offsets import offset_of
+
+_NO_FLOOR: Final = Horizon()
+
+
+@final
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """How far one subscription has read. All numbers are revisions."""
+
+    subscription: Subscription  # a copy, which later log entries do not change
+    offset: Place
+    resume_revision: int  # where reading would continue
+    first_unread: int  # no unread change is older than this
+    first_pending: int  # pruning this revision causes a gap
+    first_needed: int  # like `first_pending`, but also counts dead letters and messages that are not `droppable`
+    retention_floor: int  # how far the retention policy prunes in any case, without the limits of topics
+
+
+class QueuedMessage(NamedTuple):
+    revision: int
+    delivery: Delivery
+
+
+async def examine(
+    replica: Replica, queues: Collection[str], target: Horizon, *, lookahead: int, floor: Horizon = _NO_FLOOR
+) -> list[Progress]:
+    """Return the progress of the subscriptions with these queues. Deleted subscriptions are left out.
+
+    target: how far the caller wants to prune. Unread changes are searched only for subscriptions that are behind it.
+    lookahead: how many revisions from the target on are searched too.
+    floor: how far the history is about to be pruned even if it is unread.
+    """
+    store = replica.store
+    pruned_anyway = floor.raised(store.horizon)  # the later of the two, for each key
+    floor_without_topic_limits = Horizon(pruned_anyway.keys, pruned_anyway.revisions)
+    latest_target = max([target.highest(), *target.topics.values()])
+    budget = store.background_budget()
+    search_end = min(latest_target + lookahead, store.current_revision + 1)
+
+    searches = []
+    for queue in sorted(queues):
+        subscription = replica.tasks.ledger.subscriptions.get(queue)
+        if subscription is not None:
+            searches.append(_new_search(store, subscription))
+        await budget.pause_if_spent()
+    await search_all(store, [search for search in searches if _begins_before(search, target)], search_end)
+
+    examined = []
+    for search in searches:
+        was_searched = _begins_before(search, target)
+        first_unread = _first_unread(store, search, search_end) if was_searched else search.first_revision
+        retention_floor = first_kept_revision(floor_without_topic_limits, search.subscription)
+        examined.append(await _progress_of(replica, search, first_unread, retention_floor, budget))
+        await budget.pause_if_spent()
+    return examined
+
+
+def _new_search(store: MvccStore, stored_subscription: Subscription) -> Search:
+    subscription = Subscription()
+    subscription.CopyFrom(stored_subscription)
+    offset = offset_of(store, subscription)
+    first_revision = resume_revision(subscription, offset)
+    if not first_revision:  # the subscription reads from the start of the history
+        first_revision = first_kept_revision(store.horizon, subscription)
+    return Search.of(subscription, offset, first_revision)
+
+
+def _begins_before(search: Search, horizon: Horizon) -> bool:
+    return search.first_revision < first_kept_revision(horizon, search.subscription)
+
+
+def _first_unread(store: MvccStore, search: Search, search_end: int) -> int:
+    """Return the first revision that may have an unread change, after a search that went up to `search_end`."""
+    found_revision = search_end
+    if search.found_row is not None:
+        found_revision, _ = schema.split_event(search.found_row)
+    if not _begins_before(search, store.horizon):
+        return found_revision
+
+    # The search began in pruned history, where only the newest put of each key is left. If there is any trace of a
+    # lost change, its revision is unknown, so everything from the start of the search counts as unread.
+    first_kept = first_kept_revision(store.horizon, search.subscription)
+    if found_revision < first_kept:
+        return search.first_revision
+    if found_revision == first_kept and may_hide_unread(store, search):
+        return search.first_revision
+    return found_revision
+
+
+async def _progress_of(
+    replica: Replica, search: Search, first_unread: int, retention_floor: int, budget: Budget
+) -> Progress:
+    """Combine the result of a search with the subscription's queue and dead letters.
+
+    A message moves from the history to the queue and then to the dead letters. The three are read in that order, so
+    that a message that moves meanwhile is not missed.
+    """
+    store = replica.store
+    subscription = search.subscription
+    first_kept = first_kept_revision(store.horizon, subscription)
+    first_pending = min([first_unread, *deferred_revisions(subscription)])
+    first_needed = first_pending
+
+    queue = replica.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
+    if queue is not None:
+        has_messages = queue.row.waiting or queue.row.delayed or queue.running
+        if has_messages:
+            messages = await queued_messages(store, subscription.name, budget)
+            for message in droppable(messages, retention_floor):
+                first_pending = min(first_pending, message.revision)
+            for message in messages:
+                first_needed = min(first_needed, message.revision)
+        if queue.row.dead:
+            first_needed = await oldest_dead_letter(store, subscription.name, first_kept, first_needed, budget)
+
+    return Progress(
+        subscription=subscription,
+        offset=search.offset,
+        resume_revision=search.first_revision,
+        first_unread=first_unread,
+        first_pending=first_pending,
+        first_needed=first_needed,
+        retention_floor=retention_floor,
+    )
+
+
+async def queued_messages(store: MvccStore, name: str, budget: Budget) -> list[QueuedMessage]:
+    """Return the messages in a subscription's queue that are neither acknowledged nor cancelled."""
+    messages = []
+    async for delivery in queued(store, name, budget):
+        if delivery.task.is_cancelled:
+            continue
+        task_id = delivery.item
+        revision = message_revision(task_id)
+        if revision is not None:  # the queue also has tasks that report gaps
+            messages.append(QueuedMessage(revision, delivery))
+    return messages
+
+
+def droppable(messages: list[QueuedMessage], retention_floor: int) -> list[QueuedMessage]:
+    """Return the messages that may be removed from their queue.
+
+    A topic's limits spare a message while a consumer works on it, or a lagging group might never finish any message.
+    The retention policy makes no such exception.
+    """
+    selected = []
+    for message in messages:
+        is_assigned = bool(message.delivery.holder)
+        if not is_assigned or message.revision < retention_floor:
+            selected.append(message)
+    return selected
+
+
+def first_kept_revision(horizon: Horizon, subscription: Subscription) -> int:
+    """Return the revision from which `horizon` keeps the history of all keys of the subscription."""
+    return horizon.highest(*range_bounds(subscription.key, subscription.range_end))
+
+
+def deferred_revisions(subscription: Subscription) -> list[int]:
+    """Return the next revision of each slow key. Such a key has its own offset, so that it does not block others."""
+    return [next_revision(key.place) for key in subscription.deferred]
