@@ -193,7 +193,7 @@ def _track_members(server: KvServer, members: list[Member]) -> None:
     """Keep `members` up to date, so that the store's threads can read the membership without accessing the server."""
 
     def update(_: object) -> None:
-        members[:] = server.peers.rows()
+        members[:] = server.peers.table_and_pending()
 
     server.node.on_configuration.append(update)
 

@@ -243,7 +243,7 @@ class KvServer:
             term=lambda: self.node.term,
             unapplied=lambda: self.node.last_index - self.store.applied_index,
             stamp=self.clocks.stamp,
-            knows_time=self.clocks.is_ready,
+            knows_time=self.clocks.prepare_to_stamp,
             timeout_error=self._timeout_error,
             linger=BatchLinger(later, self._wake_node),
             round_trip=lambda: self.node.round_trip,
@@ -423,9 +423,9 @@ class KvServer:
         self._spawn(self.autopilot.run())
         self._spawn(self.clocks.run())
 
-        self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready, self.reserve.has_room).run())
+        self._spawn(TaskClock(self, self.tasks, self.clocks.prepare_to_stamp, self.reserve.has_room).run())
         self._spawn(schedule_check.run(self))
-        expiry = KeyExpiry(self, self.clocks.is_ready)
+        expiry = KeyExpiry(self, self.clocks.prepare_to_stamp)
         self._spawn(expiry.run())
         self._spawn(expiry.run_sweeps())
 
@@ -553,7 +553,7 @@ class KvServer:
         """Refresh after a snapshot has replaced the state, and fail our requests whose entries it skipped."""
         self.members()
         last_own_request = self.store.seen.get(self.member_id, (0, 0))  # its (boot, sequence)
-        self._batcher.jumped(last_own_request)
+        self._batcher.fail_skipped(last_own_request)
         self._batcher.applied(self.store.applied_term)
 
     # Called by the node

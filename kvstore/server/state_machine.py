@@ -55,7 +55,7 @@ class Housekeeper:
         self._bytes_due = bytes_max  # the limit for the next flush, which `stagger` changes once
         self._entries = 0  # entries applied since the last flush began
         self._bytes = 0
-        self._seconds = 0.0  # the time that applying those entries took
+        self._seconds = 0.0  # the CPU time that applying those entries took
         self._flush_due = asyncio.Event()
         self.compacted_at = 0.0  # the Unix time when the last compaction ended, or 0; for /metrics
         self._deletion_due = asyncio.Event()  # set while unreachable rows wait for the background deletion

@@ -8,7 +8,7 @@ A learner keeps up if, at each poll, it has everything that was in the leader's 
 second behind, whatever the write rate. If several learners keep up, the one whose zone has the fewest voters comes
 first.
 
-A learner stays on standby if there are enough voters, and is not added while a voter is unreachable: an additional
+A learner stays on standby if there are enough voters, and is not added while a voter is disconnected: an additional
 voter would need a larger majority, which might then be missing. Replacing the unreachable voter is safe, because the
 number of voters stays the same and more of them are reachable.
 
@@ -19,8 +19,9 @@ most voters. The leader is never demoted, nor is a member that would refuse its 
 Replacements can move all votes out of a zone. When the zone returns, one of its learners is promoted, so that there is
 briefly one voter too many, and then a voter of the zone with the most voters is demoted.
 
-A voter is unreachable if no member can reach it, according to gossip (failure_detector.py). The duration counts from
-this leader's own observations: it restarts with a new leader, and after the leader was suspended.
+A voter that does not respond to the leader is *disconnected*, which is enough to hold up other changes. To be replaced
+or demoted, it must be *unreachable*: according to gossip (failure_detector.py), no other member reaches it either. The
+duration counts from this leader's own observations: it restarts with a new leader, and after the leader was suspended.
 """
 
 from collections.abc import Iterable
@@ -33,21 +34,21 @@ STEADY_SECONDS: Final = 3.0  # how long the other voters must keep up before a r
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
+class ObservedMember:
     """A member as the leader sees it."""
 
     id: int
     name: str
     is_learner: bool
-    answers: bool  # whether the member responds to the leader
+    is_connected: bool  # whether the member responds to the leader
     leads: bool = False
-    is_reached: bool = False  # whether any member reaches it, even if the leader does not
+    is_reached_by_any: bool = False  # whether any member reaches it, even if the leader does not
     zone: str = ""  # its failure domain; members of one zone may fail together
     match_index: int  # the index of the last entry of the leader's log that the member has
     vote_after: float = 0.0  # seconds that a learner must keep up to be promoted; 0: no automatic promotion
-    forwards: bool = False  # whether the member would still serve its clients as a learner
+    serves_as_learner: bool = False  # whether the member would still serve its clients as a learner
     priority: int = 0  # its --leader-priority
-    unfit: str = ""  # why it should not become the leader now, or ""
+    unfit_reason: str = ""  # why it should not become the leader now, or ""
     chosen_term: int = 0  # the last term whose leader an operator has chosen, as far as this member knows
 
 
@@ -71,11 +72,11 @@ class Autopilot:
         self._replace_after = replace_after
         self._unreachable_since: dict[int, float] = {}  # keyed by voter
         self._polled_at = float("-inf")
-        self._last_index = 0  # the leader's last log index at the previous poll
-        self.keeps_up: dict[int, float] = {}  # for each member that kept up at the last poll, when it began to
+        self._previous_last_index = 0  # the leader's last log index at the previous poll
+        self.keeping_up_since: dict[int, float] = {}  # has the members that kept up at the last poll
 
-    def look(self, now: float, last_index: int, members: Iterable[Seen], target: int = 0) -> list[Plan]:
-        """Return a plan for each learner, each unreachable voter and one surplus voter.
+    def make_plans(self, now: float, last_index: int, members: Iterable[ObservedMember], target: int = 0) -> list[Plan]:
+        """Return a plan for each learner, each disconnected voter and one surplus voter.
 
         At most one of the plans promotes or demotes. `target` is the target number of voters; 0 if none is set, which
         allows up to `voters_max`.
@@ -84,51 +85,51 @@ class Autopilot:
         self._observe(now, last_index, members)
         learners = [member for member in members if member.is_learner]
         voters = [member for member in members if not member.is_learner]
-        unreachable = _unreachable(voters)
+        disconnected = _disconnected(voters)
         surplus = _describe_surplus(voters, target)  # empty unless there are too many voters
 
-        plans = [self._plan_unreachable(now, voter, surplus) for voter in unreachable]
-        if surplus and not unreachable:
+        plans = [self._plan_disconnected(now, voter, surplus) for voter in disconnected]
+        if surplus and not disconnected:
             plans.append(self._plan_surplus(now, voters, surplus))
         learners.sort(key=lambda learner: self._voters_in_zone(now, learner, voters))
         plans += [self._plan_learner(now, last_index, learner, voters, target) for learner in learners]
         return _one_at_a_time(plans)
 
-    def _observe(self, now: float, last_index: int, members: list[Seen]) -> None:
+    def _observe(self, now: float, last_index: int, members: list[ObservedMember]) -> None:
         """Note since when each member has kept up, and since when each voter has been unreachable."""
         if now - self._polled_at > PAUSE_SECONDS:
-            self.keeps_up.clear()
+            self.keeping_up_since.clear()
             self._unreachable_since.clear()
-            self._last_index = last_index
+            self._previous_last_index = last_index
 
-        keeps_up = {}
+        keeping_up_since = {}
         unreachable_since = {}
         for member in members:
-            if member.answers:
-                if member.match_index >= self._last_index:
-                    keeps_up[member.id] = self.keeps_up.get(member.id, now)
-            elif not member.is_learner and not member.is_reached:
+            if member.is_connected:
+                if member.match_index >= self._previous_last_index:
+                    keeping_up_since[member.id] = self.keeping_up_since.get(member.id, now)
+            elif not member.is_learner and not member.is_reached_by_any:
                 unreachable_since[member.id] = self._unreachable_since.get(member.id, now)
 
-        self.keeps_up = keeps_up
+        self.keeping_up_since = keeping_up_since
         self._unreachable_since = unreachable_since
         self._polled_at = now
-        self._last_index = last_index
+        self._previous_last_index = last_index
 
-    def _voters_in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
+    def _voters_in_zone(self, now: float, learner: ObservedMember, voters: list[ObservedMember]) -> int:
         """Return the number of voters in the learner's zone, not counting those that are due for replacement."""
-        zones = [voter.zone for voter in voters if not self._is_lost(now, voter)]
+        zones = [voter.zone for voter in voters if not self._is_due_for_replacement(now, voter)]
         return zones.count(learner.zone)
 
-    def _is_lost(self, now: float, voter: Seen) -> bool:
+    def _is_due_for_replacement(self, now: float, voter: ObservedMember) -> bool:
         """Whether the voter has been unreachable for long enough to be replaced."""
         if self._replace_after <= 0:
             return False
         return now - self._unreachable_since.get(voter.id, now) >= self._replace_after
 
-    def _plan_unreachable(self, now: float, voter: Seen, surplus: str) -> Plan:
+    def _plan_disconnected(self, now: float, voter: ObservedMember, surplus: str) -> Plan:
         """Plan for a voter that does not respond. `surplus` says that there are too many voters, or is empty."""
-        if voter.is_reached:
+        if voter.is_reached_by_any:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
 
         seconds = now - self._unreachable_since[voter.id]
@@ -146,10 +147,10 @@ class Autopilot:
             text = "stays a voter until a learner that keeps up can take its vote"
         return Plan(member=voter.id, text=text + _what_to_do(voter))
 
-    def _plan_surplus(self, now: float, voters: list[Seen], surplus: str) -> Plan:
+    def _plan_surplus(self, now: float, voters: list[ObservedMember], surplus: str) -> Plan:
         """Choose the voter to demote when there are too many and all are reachable."""
         followers = [voter for voter in voters if not voter.leads]
-        candidates = [voter for voter in followers if voter.forwards]
+        candidates = [voter for voter in followers if voter.serves_as_learner]
         if not candidates:
             text = (
                 f"stays a voter, although {surplus}: as a learner it would refuse its clients; start it with "
@@ -159,15 +160,15 @@ class Autopilot:
 
         zones = [voter.zone for voter in voters]
 
-        def demotion_rank(voter: Seen) -> tuple[bool, int, bool]:
+        def demotion_rank(voter: ObservedMember) -> tuple[bool, int, bool]:
             """The voter with the highest rank is demoted. Earlier items of the tuple weigh more."""
-            is_lagging = voter.id not in self.keeps_up
+            is_lagging = voter.id not in self.keeping_up_since
             can_be_promoted_again = voter.vote_after > 0
             return is_lagging, zones.count(voter.zone), can_be_promoted_again
 
         chosen = max(candidates, key=demotion_rank)
         remaining = [voter for voter in voters if voter.id != chosen.id]
-        unsteady = [voter for voter in remaining if now - self.keeps_up.get(voter.id, now) < STEADY_SECONDS]
+        unsteady = [voter for voter in remaining if now - self.keeping_up_since.get(voter.id, now) < STEADY_SECONDS]
         if unsteady:
             text = f"becomes a learner when {_names(unsteady)} can be relied on, as {surplus}"
             return Plan(member=chosen.id, text=text)
@@ -177,41 +178,43 @@ class Autopilot:
             text += f"; zone {chosen.zone} has {zones.count(chosen.zone)} of them"
         return Plan(member=chosen.id, demote=True, text=text)
 
-    def _plan_learner(self, now: float, last_index: int, learner: Seen, voters: list[Seen], target: int) -> Plan:
-        obstacle = self._not_ready(now, last_index, learner)
+    def _plan_learner(
+        self, now: float, last_index: int, learner: ObservedMember, voters: list[ObservedMember], target: int
+    ) -> Plan:
+        obstacle = self._why_not_ready(now, last_index, learner)
         if obstacle:
             return Plan(member=learner.id, text=obstacle)
 
         zone_note = _describe_zone(learner.zone, self._voters_in_zone(now, learner, voters))
-        lost = [voter for voter in _unreachable(voters) if self._is_lost(now, voter)]
-        if lost and not _describe_surplus(voters, target):
-            replaced = lost[0]
+        replaceable = [voter for voter in _disconnected(voters) if self._is_due_for_replacement(now, voter)]
+        if replaceable and not _describe_surplus(voters, target):
+            replaced = replaceable[0]
             seconds = now - self._unreachable_since[replaced.id]
             text = f"takes the vote of {replaced.name}, which has been unreachable for {seconds:.0f} s{zone_note}"
             return Plan(member=learner.id, promote=True, text=text, replaces=replaced.id)
 
-        obstacle = self._no_room(learner, voters, target)
+        obstacle = self._why_no_vacancy(learner, voters, target)
         if obstacle:
             return Plan(member=learner.id, text=obstacle)
         text = f"becomes a voter: it has kept up for {learner.vote_after:g} s{zone_note}"
         return Plan(member=learner.id, promote=True, text=text)
 
-    def _not_ready(self, now: float, last_index: int, learner: Seen) -> str:
+    def _why_not_ready(self, now: float, last_index: int, learner: ObservedMember) -> str:
         """Return why the learner cannot become a voter now, or "" if it can."""
-        if not learner.answers:
-            if learner.is_reached:
+        if not learner.is_connected:
+            if learner.is_reached_by_any:
                 return f"stays a learner: {CUT_OFF}"
             return "stays a learner" + _what_to_do(learner)
         if not learner.vote_after:
             return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
 
-        since = self.keeps_up.get(learner.id)
+        since = self.keeping_up_since.get(learner.id)
         if since is None:
             return f"stays a learner: it is catching up and {last_index - learner.match_index:,} log entries behind"
         seconds_left = learner.vote_after - (now - since)
         return f"becomes a voter in {seconds_left:.0f} s if it keeps up" if seconds_left > 0 else ""
 
-    def _no_room(self, learner: Seen, voters: list[Seen], target: int) -> str:
+    def _why_no_vacancy(self, learner: ObservedMember, voters: list[ObservedMember], target: int) -> str:
         """Return why no voter should be added, or "" if one may be."""
         has_enough = len(voters) >= (target or self._voters_max)  # a target of 0 means that none is set
         rebalances_zones = len(voters) == target and _improves_spread(learner, voters)
@@ -219,23 +222,23 @@ class Autopilot:
             limit = f", and {target} are wanted" if target else " (--voters-max)"
             return f"is a standby learner: there are {len(voters)} voters{limit}"
 
-        unreachable = _unreachable(voters)
-        if not unreachable:
+        disconnected = _disconnected(voters)
+        if not disconnected:
             return ""
-        verb = "are" if len(unreachable) > 1 else "is"
-        return f"stays a learner while {_names(unreachable)} {verb} unreachable"
+        verb = "are" if len(disconnected) > 1 else "is"
+        return f"stays a learner while {_names(disconnected)} {verb} unreachable"
 
 
-def _unreachable(voters: list[Seen]) -> list[Seen]:
-    return [voter for voter in voters if not voter.answers]
+def _disconnected(voters: list[ObservedMember]) -> list[ObservedMember]:
+    return [voter for voter in voters if not voter.is_connected]
 
 
-def _improves_spread(learner: Seen, voters: list[Seen]) -> bool:
+def _improves_spread(learner: ObservedMember, voters: list[ObservedMember]) -> bool:
     """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
     if not learner.zone:
         return False
     zones = [voter.zone for voter in voters]
-    demotable = [voter for voter in voters if voter.forwards and not voter.leads]
+    demotable = [voter for voter in voters if voter.serves_as_learner and not voter.leads]
     # The move helps only if another zone has at least two voters more than the learner's zone.
     crowded = zones.count(learner.zone) + 2
     return any(zones.count(voter.zone) >= crowded for voter in demotable if voter.zone)
@@ -252,7 +255,7 @@ def _postponed(plan: Plan) -> Plan:
     return Plan(member=plan.member, text=f"becomes a {role} after the others")
 
 
-def _describe_surplus(voters: list[Seen], target: int) -> str:
+def _describe_surplus(voters: list[ObservedMember], target: int) -> str:
     """Return a text that says that there are too many voters, or "" if there are not."""
     if target and len(voters) > target:
         return f"there are {len(voters)} voters, and {target} are wanted"
@@ -267,9 +270,9 @@ def _describe_zone(zone: str, voters: int) -> str:
     return f"; zone {zone} has {voters or 'no'} other voters"
 
 
-def _names(members: list[Seen]) -> str:
+def _names(members: list[ObservedMember]) -> str:
     return " and ".join([member.name for member in members])
 
 
-def _what_to_do(member: Seen) -> str:
+def _what_to_do(member: ObservedMember) -> str:
     return f": start it, or if it is gone for good, `kvctl member remove {member.id:x}`"

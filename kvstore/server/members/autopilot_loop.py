@@ -8,7 +8,7 @@ import structlog
 from kvstore.errors import KvError
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
-from kvstore.server.members.autopilot import Autopilot, Plan, Seen
+from kvstore.server.members.autopilot import Autopilot, ObservedMember, Plan
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
@@ -61,12 +61,12 @@ class AutopilotLoop:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             if self._replica.leads:
-                await self._look()
+                await self._poll()
             else:
                 self.plans = []
                 self._priority.not_leading()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Poll the members once, make new plans, and act on them."""
         replica = self._replica
         members = self._peers.table()
@@ -83,8 +83,8 @@ class AutopilotLoop:
                 observed.append(self._observe(member, status.progress[member.id].match_index, views.get(member.id)))
         self._applied_at_last_poll = replica.store.applied_index
 
-        voter_plans = self._autopilot.look(replica.now(), status.last_index, observed, voter_target)
-        leader_plans = self._priority.look(replica.now(), status.term, observed, self._autopilot.keeps_up)
+        voter_plans = self._autopilot.make_plans(replica.now(), status.last_index, observed, voter_target)
+        leader_plans = self._priority.make_plans(replica.now(), status.term, observed, self._autopilot.keeping_up_since)
         self.plans = leader_plans + voter_plans
         if replica.config.autopilot:
             await self._act(observed)
@@ -97,25 +97,25 @@ class AutopilotLoop:
         started = [member.id for member in members if member.name]  # a member gets its name at its first start
         return [member for member in started if self._peers.connected_since(member) is not None]
 
-    def _observe(self, member: Member, match_index: int, view: MemberView | None) -> Seen:
+    def _observe(self, member: Member, match_index: int, view: MemberView | None) -> ObservedMember:
         """Combine what the leader knows of a member with `view`, which is the member's own report, if there is one."""
         peers = self._peers
-        unfit = self._why_unfit(member.id, view)
+        unfit_reason = self._why_unfit(member.id, view)
         if view is None:
             view = MemberView(leader_priority=peers.priority_of(member.id), chosen_term=peers.chosen_term)
-        return Seen(
+        return ObservedMember(
             id=member.id,
             name=peers.name_of(member.id),
             is_learner=member.is_learner,
             leads=member.id == self._replica.member_id,
-            answers=peers.answers(member.id),
-            is_reached=self._failure_detector.is_reached(member.id),
+            is_connected=peers.answers(member.id),
+            is_reached_by_any=self._failure_detector.is_reached(member.id),
             zone=peers.zone_of(member.id),
             match_index=match_index,
             vote_after=view.vote_after_ms / 1000,
-            forwards=view.learner_forwards,
+            serves_as_learner=view.learner_forwards,
             priority=view.leader_priority,
-            unfit=unfit,
+            unfit_reason=unfit_reason,
             chosen_term=view.chosen_term,
         )
 
@@ -134,12 +134,12 @@ class AutopilotLoop:
         # A member that is behind in applying the log could not serve clients as the leader.
         return "it is catching up" if view.index < self._applied_at_last_poll else ""
 
-    async def _act(self, observed: list[Seen]) -> None:
+    async def _act(self, observed: list[ObservedMember]) -> None:
         """Change the voters if a plan says so. Only otherwise may leadership be transferred."""
         changes = [plan for plan in self.plans if plan.promote or plan.demote]
-        voters = {member.id: member.answers for member in observed if not member.is_learner}
+        voters = {member.id: member.is_connected for member in observed if not member.is_learner}
         for plan in changes:
-            await self._carry_out(plan, voters)
+            await self._change_voters(plan, voters)
         if changes or self._peers.is_stopping:
             return
 
@@ -154,7 +154,7 @@ class AutopilotLoop:
         if not await self._replica.node.transfer_leadership(plan.member):
             log.warning("leadership transfer failed", peer=peer)
 
-    async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
+    async def _change_voters(self, plan: Plan, voters: dict[int, bool]) -> None:
         """Execute a plan. `voters` says which voters were reachable when the plan was made."""
         log.info("autopilot is changing the voters", peer=self._peers.name_of(plan.member), next=plan.text)
         action = "AutopilotDemote" if plan.demote else "AutopilotPromote"

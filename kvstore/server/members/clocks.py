@@ -7,6 +7,9 @@ clock. So a new leader already has the readings, and a failover does not wait fo
     cluster time    what clients see: the log time less what operators have corrected (mvcc/history/time_corrections.py)
     agreed time     what a majority of the wall clocks confirms; the cluster time if that is within their bounds
 
+Normally all three are equal. Suppose that all clocks showed 13:00 at 12:00, and are then set right. The agreed time is
+12:00 again, but the other two stay an hour ahead. `kvctl time --correct` then sets the cluster time back to 12:00.
+
 A member that has just started does not know how long the cluster was down. If it leads before it has seen a fresh
 entry, it holds its first entry back until a majority agrees on the time, or for START_SECONDS.
 
@@ -55,7 +58,7 @@ class _ClockReading(NamedTuple):
     sent_at: int
     received_at: int
 
-    def at(self, now: int, own_wall: int) -> int:
+    def estimate(self, now: int, own_wall: int) -> int:
         """Estimate the peer's clock at `now`, as the value closest to `own_wall` within the measurement error."""
         earliest = self.wall + now - self.received_at
         latest = self.wall + now - self.sent_at
@@ -79,10 +82,10 @@ class Clocks:
         self._in_flight: set[int] = set()  # members to which a request is in flight
         self._queries = Background()
         self._knows_time = False  # whether this member has learnt the time since it started
-        self._ready_term = 0  # the last term in which this member became ready to create entries as the leader
+        self._prepared_term = 0  # the last term in which this member became ready to create entries as the leader
         self._waiting_since: float | None = None  # when this leader began to wait for an agreement on the time
-        self._skewed: set[int] = set()  # members whose skew has been logged
-        self._was_ahead = False
+        self._warned_of_skew: set[int] = set()  # members whose skew has been logged
+        self._has_warned_ahead = False
         self._voters: list[int] = []
         self._correction = 0  # the log time minus the cluster time
         calls.methods[CLOCK] = self._answer
@@ -107,7 +110,7 @@ class Clocks:
         """Estimate the current log time. Works on any member, even one that has not caught up."""
         if self._knows_time and self._replica.leads:
             return self.stamp()
-        bounds = self._bounds(self._correction)
+        bounds = self._log_time_bounds()
         if bounds is None:
             return self.stamp()
         return max(self.stamp(), bounds.earliest)
@@ -122,10 +125,10 @@ class Clocks:
             return self.stamp()
         return max(self.stamp(), self.agreed_time() + self._correction)
 
-    def _steer(self) -> None:
+    def _steer_entry_clock(self) -> None:
         """Move the clock of the log entries towards the time that the voters confirm."""
         self.stamp()  # advance the entry clock to the time of the last applied entry
-        bounds = self._bounds(self._correction)
+        bounds = self._log_time_bounds()
         if bounds is not None:
             self._entry_clock.steer(bounds, self._led_term())
 
@@ -137,7 +140,7 @@ class Clocks:
 
         Without a majority, return the earlier of the cluster time and this member's wall clock.
         """
-        bounds = self._bounds(offset=0)
+        bounds = self._wall_bounds()
         if bounds is None:
             wall = self._replica.wall_clock()
             return min(wall, self.cluster_time()) if self._knows_time else wall
@@ -147,7 +150,7 @@ class Clocks:
 
     @property
     def is_agreed(self) -> bool:
-        bounds = self._bounds(offset=0)
+        bounds = self._wall_bounds()
         return bounds is not None and bounds.is_agreed
 
     def skews(self) -> dict[int, int]:
@@ -159,7 +162,7 @@ class Clocks:
         """Estimate what the wall clocks show now, by member."""
         own = self._replica.wall_clock()
         now = self._monotonic()
-        walls = {member: reading.at(now, own) for member, reading in self._readings.items()}
+        walls = {member: reading.estimate(now, own) for member, reading in self._readings.items()}
         walls[self._replica.member_id] = own
         return walls
 
@@ -167,12 +170,16 @@ class Clocks:
         walls = self._wall_clocks()
         return [walls[voter] + offset for voter in self._voters if voter in walls]
 
-    def _bounds(self, offset: int) -> Bounds | None:
+    def _wall_bounds(self) -> Bounds | None:
         """Return the range of times that a majority of the voters' clocks confirms, or None with too few readings.
 
-        `offset` is added to each clock: 0 gives wall clock times, and `_correction` gives log times.
+        With three voters, the clocks [1, 5, 9] confirm exactly 5. If only [1, 9] are known, the range is 1 to 9.
         """
-        return Bounds.of(self._voter_clocks(offset), len(self._voters))
+        return Bounds.of(self._voter_clocks(offset=0), len(self._voters))
+
+    def _log_time_bounds(self) -> Bounds | None:
+        """Like `_wall_bounds`, but converted to log times."""
+        return Bounds.of(self._voter_clocks(self._correction), len(self._voters))
 
     def _led_term(self) -> int:
         """Return the current term if this member leads and has applied an entry of that term, and otherwise 0."""
@@ -183,21 +190,21 @@ class Clocks:
 
     # The first entry after a start
 
-    def is_ready(self) -> bool:
-        """Whether this leader knows the time well enough to create a log entry.
+    def prepare_to_stamp(self) -> bool:
+        """In a new term, set the entry clock from the voters' clocks.
 
-        In a new term, this first sets the entry clock from the voters' clocks.
+        Returns whether this leader knows the time well enough to create a log entry.
         """
-        if self._ready_term != self._replica.node.term and self._led_term():
+        if self._prepared_term != self._replica.node.term and self._led_term():
             self.refresh()
-            self._steer()
+            self._steer_entry_clock()
             if not self._knows_time:
-                self._knows_time = self.is_agreed or self._start_without_agreement()
+                self._knows_time = self.is_agreed or self._try_starting_without_agreement()
             if self._knows_time:
-                self._ready_term = self._led_term()
+                self._prepared_term = self._led_term()
         return self._knows_time
 
-    def _start_without_agreement(self) -> bool:
+    def _try_starting_without_agreement(self) -> bool:
         """Return whether to stop waiting for a majority to agree on the time.
 
         If so, start from the earliest plausible clock, because the log time can later jump forward but never back.
@@ -214,7 +221,8 @@ class Clocks:
         # A minority's clocks are used only in a new cluster, which has no earlier entry to continue from.
         if len(clocks) > len(self._voters) // 2 or not applied_time:
             plausible = [clock for clock in clocks if clock >= applied_time - BEHIND_NS]
-            self._entry_clock.stamp(min(plausible, default=0))  # advances the entry clock; 0 does not move it
+            start_time = min(plausible, default=0)
+            self._entry_clock.stamp(start_time)  # moves the entry clock forward to that time, but never back
         return True
 
     # Measuring
@@ -237,11 +245,11 @@ class Clocks:
         oldest = self._monotonic() - READING_NS
         self._readings = {member: reading for member, reading in self._readings.items() if reading.sent_at >= oldest}
         self._correction = read_offset(self._replica.store)
-        self._steer()
+        self._steer_entry_clock()
         if not self._knows_time and self._replica.leads:
-            self._replica.node.wake()  # so that the waiting first entry tries `is_ready` again
+            self._replica.node.wake()  # so that the waiting first entry tries `prepare_to_stamp` again
         # Without the readings of a majority, it is unknown whose clock is wrong.
-        if self._knows_time and self._bounds(offset=0) is not None:
+        if self._knows_time and self._wall_bounds() is not None:
             self._log_skews()
             self._warn_if_ahead()
 
@@ -267,28 +275,28 @@ class Clocks:
 
     def _log_skews(self) -> None:
         for member, skew in self.skews().items():
-            if abs(skew) > SKEW_MAX_NS and member not in self._skewed:
-                self._skewed.add(member)
+            if abs(skew) > SKEW_MAX_NS and member not in self._warned_of_skew:
+                self._warned_of_skew.add(member)
                 name = self._peers.name_of(member)
                 log.warning(
                     "a member's clock differs from the agreed time", member=name, ahead_seconds=round(skew / SECOND, 1)
                 )
-            elif abs(skew) < SKEW_MAX_NS // 2 and member in self._skewed:
-                self._skewed.remove(member)
+            elif abs(skew) < SKEW_MAX_NS // 2 and member in self._warned_of_skew:
+                self._warned_of_skew.remove(member)
                 log.info("a member's clock agrees again", member=self._peers.name_of(member))
 
     def _warn_if_ahead(self) -> None:
         """Warn once if the cluster's time is far ahead, and again only after it has been right in between."""
         ahead = self.cluster_time() - self.agreed_time()
-        if ahead > BEHIND_NS and not self._was_ahead:
+        if ahead > BEHIND_NS and not self._has_warned_ahead:
             log.warning(
                 "the cluster's time is ahead of the clocks",
                 ahead_seconds=ahead // SECOND,
                 what_to_do="kvctl time --correct",
             )
-            self._was_ahead = True
+            self._has_warned_ahead = True
         elif ahead <= SKEW_MAX_NS:
-            self._was_ahead = False
+            self._has_warned_ahead = False
 
     # For operators
 

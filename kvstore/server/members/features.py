@@ -46,16 +46,18 @@ REMINDER_SECONDS: Final = 3600.0
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
 BOOTSTRAP_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
 
+_NOTHING_TO_PREPEND: Final = b""
 _RAISE_TO_NEWEST: Final = FeatureLevel(level=schema.LEVEL_NEWEST).SerializeToString()
 
 
 @dataclass(frozen=True, slots=True)
 class Feature:
     name: str  # for error messages
-    is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
+    is_supported_by: Callable[[MemberView], bool]  # gets a member's report about itself
     store_format: int = schema.FORMAT_FEATURE_LEVEL  # a store of this format proves that all members have the feature
     # If true, unreachable members are not checked. That is safe only if older releases ignore the feature.
     skips_unreachable: bool = False
+    raises_level: bool = False  # whether using it raises the feature level, which any member may forbid
 
 
 TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS)
@@ -92,7 +94,7 @@ class FeatureGate:
         self._confirmed: set[Feature] = set()  # the features that all members have reported
         self._poll_at = 0.0  # when `poll` may query the members again
         self._bootstrap_term = 0  # the term in which this member last queried the others about the first entry
-        self._bootstrap_level: bytes | None = None  # the result of that query, as `first_request` returns it
+        self._first_request: bytes | None = None  # the result of that query, as `first_request` returns it
 
     @property
     def has_level(self) -> bool:
@@ -156,10 +158,9 @@ class FeatureGate:
                     continue
                 # UNAVAILABLE makes clients retry, since the member may still be starting.
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
-            if not feature.is_reported(view):
+            if not feature.is_supported_by(view):
                 raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
-            raises_level = feature.is_reported is _supports_newest_level  # see `check_raising`
-            if view.held_level and raises_level:
+            if feature.raises_level and view.held_level:
                 raise _hold_refusal(feature, name)
 
     def _other_members(self) -> list[Member]:
@@ -177,7 +178,7 @@ class FeatureGate:
 
         The result is never cached, because a member may be rolled back as long as the level has not been raised.
         """
-        feature = Feature(name, _supports_newest_level)
+        feature = Feature(name, _supports_newest_level, raises_level=True)
         await self.catch_up()
         if self._replica.config.hold_feature_level and not self.has_level:
             raise _hold_refusal(feature, self._peers.name_of(self._replica.member_id))
@@ -227,10 +228,10 @@ class FeatureGate:
                 delayed.setdefault((level, feature_name, proposal.user), []).append(proposal)
 
         for (level, feature_name, _), waiting in delayed.items():
-            self._background.start(self._raise_for(waiting, feature_name, level))
+            self._background.start(self._raise_level_and_propose(waiting, feature_name, level))
         return allowed
 
-    async def _raise_for(self, proposals: list[Proposal], name: str, level: int) -> None:
+    async def _raise_level_and_propose(self, proposals: list[Proposal], name: str, level: int) -> None:
         """Raise the level for the proposals of one user, and then propose them."""
         replica = self._replica
         waiting = proposals
@@ -285,19 +286,19 @@ class FeatureGate:
     def first_request(self) -> bytes | None:
         """Return the encoded FeatureLevel request to prepend to the leader's next entry (Batcher.first_request).
 
-        Returns b"" if there is nothing to prepend, and None if the entry must wait until the level is decided.
+        Returns None if the entry must wait until the level is decided.
         """
         store = self._replica.store
         term = self._replica.node.term
         if store.seen:  # a request has been applied, so the cluster is not new
-            return b""
+            return _NOTHING_TO_PREPEND
         if store.applied_term != term:
             return None  # the log may hold requests of an earlier leader that are not applied yet
         if self._bootstrap_term != term:
             self._bootstrap_term = term
-            self._bootstrap_level = None
+            self._first_request = None
             self._background.start(self._decide_first_level(term))
-        return self._bootstrap_level
+        return self._first_request
 
     async def _decide_first_level(self, term: int) -> None:
         """Decide the feature level of a new cluster.
@@ -338,7 +339,7 @@ class FeatureGate:
         older = [self._peers.name_of(member) for member, view in views.items() if not _supports_newest_level(view)]
         if older:
             log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
-        self._bootstrap_level = FeatureLevel(level=level).SerializeToString()  # empty for level 0
+        self._first_request = FeatureLevel(level=level).SerializeToString()  # _NOTHING_TO_PREPEND for level 0
         replica.node.wake()
 
 

@@ -7,7 +7,7 @@ own handovers, and nothing is replicated.
 
 from typing import Final, NamedTuple, final
 
-from kvstore.server.members.autopilot import Plan, Seen
+from kvstore.server.members.autopilot import ObservedMember, Plan
 
 WAIT_SECONDS: Final = 10.0  # how long a voter must be healthy and keep up before the first handover to it
 BACKOFF: Final = 4  # the wait is multiplied by this for each recent handover to the same voter
@@ -31,19 +31,23 @@ class LeaderPriority:
         self._suspended_until = float("-inf")  # priorities are ignored until this time
         self.preferred: list[int] = []  # other eligible voters that have a priority, highest priority first
 
-    def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:
+    def make_plans(
+        self, now: float, term: int, members: list[ObservedMember], keeping_up_since: dict[int, float]
+    ) -> list[Plan]:
         """Return a plan for each reachable voter with a higher priority. At most one plan transfers leadership.
 
-        `keeps_up` maps each member to the time when it began to keep up with this leader.
+        `keeping_up_since` maps each member to the time when it began to keep up with this leader.
         """
         self._note_operator_choice(now, term, members)
         self._handovers = [handover for handover in self._handovers if now - handover.time < RECENT_SECONDS]
 
         candidates = [member for member in members if _is_candidate(member)]
         candidates.sort(key=lambda voter: (-voter.priority, voter.id))
-        self.preferred = [voter.id for voter in candidates if voter.id in keeps_up and not voter.unfit]
+        self.preferred = [voter.id for voter in candidates if voter.id in keeping_up_since and not voter.unfit_reason]
         # A voter's wait restarts whenever it was not preferred at a poll, or has fallen behind since.
-        self._ready_since = {voter: max(self._ready_since.get(voter, now), keeps_up[voter]) for voter in self.preferred}
+        self._ready_since = {
+            voter: max(self._ready_since.get(voter, now), keeping_up_since[voter]) for voter in self.preferred
+        }
 
         plans = []
         for member in members:
@@ -64,7 +68,7 @@ class LeaderPriority:
         self._handovers.append(_Handover(to, now))
         self._ready_since.clear()
 
-    def _note_operator_choice(self, now: float, term: int, members: list[Seen]) -> None:
+    def _note_operator_choice(self, now: float, term: int, members: list[ObservedMember]) -> None:
         """Suspend the priorities when a member first reports that an operator has chosen this term's leader."""
         if term == self._chosen_term:
             return
@@ -75,7 +79,7 @@ class LeaderPriority:
             self._chosen_term = 0
             self._suspended_until = float("-inf")
 
-    def _plan(self, now: float, voter: Seen, has_successor: bool) -> Plan:
+    def _plan(self, now: float, voter: ObservedMember, has_successor: bool) -> Plan:
         priority = f"has priority {voter.priority}"
         obstacle = self._why_not_ready(now, voter)
         if obstacle:
@@ -84,10 +88,10 @@ class LeaderPriority:
             return Plan(member=voter.id, text=f"{priority} and stays a follower")
         return Plan(member=voter.id, lead=True, text=f"{priority} and becomes the leader")
 
-    def _why_not_ready(self, now: float, voter: Seen) -> str:
+    def _why_not_ready(self, now: float, voter: ObservedMember) -> str:
         """Return why the voter cannot become the leader now, or "" if it can."""
         if voter.id not in self._ready_since:
-            return f"stays a follower: {voter.unfit or 'it is catching up'}"
+            return f"stays a follower: {voter.unfit_reason or 'it is catching up'}"
         if now < self._suspended_until:
             return f"stays a follower for {self._suspended_until - now:.0f} s: an operator chose the leader"
 
@@ -102,8 +106,8 @@ class LeaderPriority:
         return text
 
 
-def _is_candidate(member: Seen) -> bool:
+def _is_candidate(member: ObservedMember) -> bool:
     """Whether the member is a reachable follower with a vote and a priority."""
     if member.is_learner or member.leads:
         return False
-    return member.answers and member.priority != 0
+    return member.is_connected and member.priority != 0

@@ -468,7 +468,7 @@ class Membership:
 
     def _voters_with_pending(self) -> list[Member]:
         """Return the voters, including those being added, since Raft already counts them."""
-        return [member for member in self._peers.rows() if not member.is_learner]
+        return [member for member in self._peers.table_and_pending() if not member.is_learner]
 
     def _check_quorum_of_new(self, learner: bool) -> None:
         """Refuse the addition if the cluster could lose its quorum should the new member never start."""

@@ -107,6 +107,13 @@ class PeerLink(NamedTuple):
     since: float  # the monotonic time at which `is_connected` last changed
 
 
+class _Pending(NamedTuple):
+    """A member that is being added."""
+
+    member: Member
+    completed_at: Index  # the log index that completes its addition
+
+
 class _Leaving(NamedTuple):
     """A removed member, and the monotonic time until which its streams stay open."""
 
@@ -154,9 +161,9 @@ class Peers:
 
         # The member lists
         self._table: dict[NodeId, Member] = {}
-        self._pending: list[tuple[Index, Member]] = []  # each with the log index that completes its addition
+        self._pending: list[_Pending] = []
         self._reported = reported
-        self._members: dict[NodeId, Member] = {}  # the three lists combined
+        self._known_members: dict[NodeId, Member] = {}  # the three lists combined
         self._removed: set[NodeId] = set()
         self._leaving: dict[NodeId, _Leaving] = {}
         self._to_exchange: set[NodeId] = set()  # the peers with which to exchange lists next
@@ -184,7 +191,7 @@ class Peers:
 
     def member(self, node_id: NodeId) -> Member | None:
         """Look up a member in the applied state, or in the list of a peer that is ahead of this member."""
-        return self._members.get(node_id)
+        return self._known_members.get(node_id)
 
     @property
     def own(self) -> Member | None:
@@ -204,13 +211,13 @@ class Peers:
         return [member for member in self._table.values() if not member.is_learner]
 
     def name_of(self, node_id: NodeId) -> str:
-        member = self._members.get(node_id)
+        member = self._known_members.get(node_id)
         if member is not None and member.name:
             return member.name
         return f"{node_id:x}"
 
     def urls_of(self, node_id: NodeId) -> list[str]:
-        member = self._members.get(node_id)
+        member = self._known_members.get(node_id)
         return [] if member is None else list(member.peer_urls)
 
     def connected_since(self, node_id: NodeId) -> float | None:
@@ -223,7 +230,7 @@ class Peers:
 
     def links(self) -> list[PeerLink]:
         """Return the state of the connection to each other member."""
-        peers = [node_id for node_id in self._members if node_id != self._replica.member_id]
+        peers = [node_id for node_id in self._known_members if node_id != self._replica.member_id]
         return [PeerLink(peer, peer in self._connected, self._link_changed_at[peer]) for peer in peers]
 
     def zone_of(self, node_id: NodeId) -> str:
@@ -243,12 +250,12 @@ class Peers:
 
     def is_pending(self, node_id: NodeId) -> bool:
         """Whether a configuration in the local log, possibly not committed yet, adds this node."""
-        return any(member.id == node_id for _, member in self._pending)
+        return any(addition.member.id == node_id for addition in self._pending)
 
-    def rows(self) -> list[Member]:
+    def table_and_pending(self) -> list[Member]:
         """The members in the applied state and those being added, which may already be starting."""
-        rows = {member.id: member for _, member in self._pending}
-        return list((rows | self._table).values())
+        pending = {addition.member.id: addition.member for addition in self._pending}
+        return list((pending | self._table).values())
 
     def listed(self) -> list[Member]:
         """The members as clients see them, by id.
@@ -256,8 +263,8 @@ class Peers:
         A cluster with one voter also lists the members being added, because adding a second voter commits only after
         that voter has started. This is safe, because an entry on the only voter's disk cannot be undone.
         """
-        rows = self.rows() if len(self.voters()) == 1 else self.table()
-        return sorted(rows, key=lambda member: member.id)
+        members = self.table_and_pending() if len(self.voters()) == 1 else self.table()
+        return sorted(members, key=lambda member: member.id)
 
     # Updating the member lists
 
@@ -270,8 +277,8 @@ class Peers:
             self.removed()
 
         now = self._replica.now()
-        self._refusals = {peer: error for peer, error in self._refusals.items() if peer in self._members}
-        self._link_changed_at = {peer: self._link_changed_at.get(peer, now) for peer in self._members}
+        self._refusals = {peer: error for peer, error in self._refusals.items() if peer in self._known_members}
+        self._link_changed_at = {peer: self._link_changed_at.get(peer, now) for peer in self._known_members}
         self._keep_streams_to([member for member in former_members if member.id in self._removed])
         self._update_transport()
 
@@ -279,7 +286,7 @@ class Peers:
         cluster = self._replica.cluster
         configuration, _ = configuration_of(self._replica.store)
         self._table = {member.id: _with_raft_role(member, configuration) for member in cluster.members()}
-        self._note_own_vote()
+        self._remember_if_voter()
         self._removed = set(cluster.removed())
         # An earlier release could promote a removed member, which put that member back into Raft's configuration.
         for node_id in sorted(self._removed.intersection(configuration.members())):
@@ -288,23 +295,23 @@ class Peers:
     def _combine_lists(self) -> None:
         applied = self._replica.store.applied_index
         if self._reported is not None and self._reported.index > applied:
-            self._members = {member.id: member for member in self._reported.members}
+            self._known_members = {member.id: member for member in self._reported.members}
             self._removed.update(self._reported.removed)
         else:
             self._reported = None
-            self._members = dict(self._table)
+            self._known_members = dict(self._table)
 
-        self._pending = [(completed_at, member) for completed_at, member in self._pending if completed_at > applied]
-        for _, member in self._pending:
-            self._members.setdefault(member.id, member)
+        self._pending = [addition for addition in self._pending if addition.completed_at > applied]
+        for addition in self._pending:
+            self._known_members.setdefault(addition.member.id, addition.member)
 
     def _update_transport(self) -> None:
-        members = list(self._members.values())
+        members = list(self._known_members.values())
         members += [leaving.member for leaving in self._leaving.values()]
         urls = {member.id: list(member.peer_urls) for member in members if member.id != self._replica.member_id}
         self._transport.set_peers(urls)
 
-    def _note_own_vote(self) -> None:
+    def _remember_if_voter(self) -> None:
         is_voter = self.own is not None and not self.own.is_learner
         if is_voter and not self._was_voter:
             self._was_voter = True
@@ -329,7 +336,7 @@ class Peers:
             self.refresh()
         connected = self._transport.connected()
         if connected != self._connected.keys():
-            self._note_connected(connected, now)
+            self._update_connections(connected, now)
 
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Update the pending members after the configurations in the log have changed."""
@@ -343,11 +350,11 @@ class Peers:
             if context and completed_at > self._replica.store.applied_index:
                 change = MemberChange.FromString(context)
                 if change.op == MemberChange.ADD:
-                    pending.append((completed_at, Member.of(change.member)))
+                    pending.append(_Pending(Member.of(change.member), completed_at))
         self._pending = pending
         self.refresh()
 
-    def _note_connected(self, connected: frozenset[NodeId], now: float) -> None:
+    def _update_connections(self, connected: frozenset[NodeId], now: float) -> None:
         for node_id in sorted(connected - self._connected.keys()):
             log.info("peer connected", peer=self.name_of(node_id))
             self._connected[node_id] = self._link_changed_at[node_id] = now
@@ -365,9 +372,9 @@ class Peers:
         """Return why `peer`, a member of this cluster, is rejected, or None if it is accepted."""
         if peer.node_id in self._removed:
             return REMOVED
-        member = self._members.get(peer.node_id)
+        member = self._known_members.get(peer.node_id)
         if member is None:  # our list may be outdated, so accept the peer and request newer lists
-            self._schedule_exchange(list(self._members))
+            self._schedule_exchange(list(self._known_members))
             return None
         # The instance identifies a member's data directory. It is 0 until the member has started for the first time.
         if member.instance in (0, peer.instance):
@@ -383,11 +390,11 @@ class Peers:
             self._replica.fail(error)
         elif SOMEBODY_ELSE in text:
             # Another member listens at that address now, so our table is stale. Get a newer list from the peers.
-            self._schedule_exchange(list(self._members))
+            self._schedule_exchange(list(self._known_members))
         else:
             peer_id, _, _ = text.partition(" ")  # the text is "ID at URL refused this node: REASON"
             self._refusals[int(peer_id, 16)] = error
-            self._schedule_exchange(list(self._members))
+            self._schedule_exchange(list(self._known_members))
 
     def removed(self) -> None:
         """Handle this member's permanent removal: exit after REMOVED_GRACE_SECONDS."""
@@ -410,7 +417,7 @@ class Peers:
     async def run(self) -> None:
         """Exchange lists of members with those in `_to_exchange`, until the server stops."""
         if self.own is None:
-            self._schedule_exchange(list(self._members))
+            self._schedule_exchange(list(self._known_members))
         while True:
             await self._exchange_due.wait()
             self._exchange_due.clear()
@@ -432,9 +439,9 @@ class Peers:
             return
         self._zones[node_id] = view.zone
         self._priorities[node_id] = view.leader_priority
-        self._learn(view)
+        self._adopt_if_newer(view)
 
-    def _learn(self, view: MemberView) -> None:
+    def _adopt_if_newer(self, view: MemberView) -> None:
         """Adopt a peer's member list if it is newer than both our own and the last one that was adopted."""
         known_index = self._replica.store.applied_index
         if self._reported is not None:
@@ -453,9 +460,9 @@ class Peers:
         """Serve the RPC Members, which may also come from a member that is about to join."""
         request = parse_request(MembersRequest, raw)
         if request.HasField("view"):
-            self._learn(request.view)
+            self._adopt_if_newer(request.view)
             # Update the peer's priority here too, because it may have restarted without a noticeable disconnect.
-            if request.view.member in self._members:
+            if request.view.member in self._known_members:
                 self._priorities[request.view.member] = request.view.leader_priority
                 if request.view.chosen_term == self._replica.node.term:
                     self.chosen_term = request.view.chosen_term
@@ -467,7 +474,9 @@ class Peers:
         return MemberView(
             cluster_id=self._replica.cluster_id,
             index=self._replica.store.applied_index,
-            members=[MemberRow(member=member.message(), instance=member.instance) for member in self.rows()],
+            members=[
+                MemberRow(member=member.message(), instance=member.instance) for member in self.table_and_pending()
+            ],
             first=[member.message() for member in cluster.first()],
             removed=cluster.removed(),
             timeline=cluster.timeline(),
@@ -500,8 +509,8 @@ class Peers:
         """Exit if so many peers reject this member that the rest cannot be a quorum."""
         if self.own is None or not self._refusals:
             return
-        accepting = len(self._members) - len(self._refusals)
-        if accepting <= len(self._members) // 2:
+        accepting = len(self._known_members) - len(self._refusals)
+        if accepting <= len(self._known_members) // 2:
             first_refusal = next(iter(self._refusals.values()))
             text = str(first_refusal)
             if _OF_ANOTHER_CLUSTER in text:

@@ -8,6 +8,7 @@ shipper.py         decides which member ships when, and how much log it keeps fo
 standby.py         notices on a follower that the leader does not ship
 writer.py          appends a member's entries to a timeline (kvstore/backup/complete/timeline.py)
 parts.py           the entries in a part of a timeline
+destinations.py    opens --backup-url and --backup-dir
 coverage.py        what a member knows that its timeline can restore
 point_in_time.py   takes the store and the entries from a timeline
 bootstrap.py       warns, refuses or restores when an empty member finds backups

@@ -13,8 +13,7 @@ A member reports what the files at the destination can restore (coverage.py), no
 listing, base backups and pruning are separate tasks, so that a request that hangs holds up only one of them.
 
 A *timeline* is one cluster's folder at the destination. It has *base backups* of the whole state, *parts* with the log
-entries after them, and a heartbeat that says how far the cluster had come. An `Identity` recognises a destination
-folder, so that the empty mount point of a missing share is not mistaken for it.
+entries after them, and a heartbeat that says how far the cluster had come.
 """
 
 import asyncio
@@ -30,7 +29,7 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.drivers import BucketError, Forbidden, Transient
-from kvstore.backup.complete.identity import Identity, has_notes
+from kvstore.backup.complete.identity import Identity
 from kvstore.backup.complete.timeline import ALIVE, FOLDER, new_name, started_at
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
@@ -44,6 +43,7 @@ from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.peers import Peers
 from kvstore.server.recovery.coverage import Coverage
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
+from kvstore.server.recovery.destinations import Destinations
 from kvstore.server.recovery.parts import applied_entries
 from kvstore.server.recovery.replay import entry_time
 from kvstore.server.recovery.standby import Standby
@@ -107,15 +107,11 @@ class LogShipper:
 
         config = replica.config
         self._is_shared = bool(config.backup_url)
-        self._identity: Identity | None = None  # set if the destination is a folder
-        self._local_identity: Identity | None = None  # set if there is a --backup-dir beside a --backup-url
+        self._destinations = Destinations(replica)
         # The backup job shares these buckets, so that it does not write to a folder that has vanished either.
-        self.destination = self._open_destination()
-        self.local = self.destination
-        if config.backup_url and config.backup_dir:  # the folder only holds copies, so it may be a temporary one
-            self._local_identity = Identity(config.backup_dir, config.data_dir)
-            self.local = Bucket(config.backup_dir, self._local_identity.refresh)
-        self._root = self.destination if config.backup_log_retention else None  # None: shipping is off
+        self.destination = self._destinations.main
+        self.local = self._destinations.local
+        self._is_enabled = self.destination is not None and bool(config.backup_log_retention)
 
         self._supervisor = Background()
         self._role_tasks = Background()  # the tasks of the current role
@@ -128,51 +124,22 @@ class LogShipper:
         self.failures = 0
         self.last_failure = ""  # the reason of the last failure
         self._heartbeat_problem = ""
-        self._started = replica.now()
+        self._started_at = replica.now()
         self._oldest_write = _NOT_CACHED  # a cache: an index, and the log time of the first write after it
-        self._warn_at = 0.0
-        self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
-
-    def _open_destination(self) -> Bucket | None:
-        """Return the destination, or None if none is set. For a folder, this also sets `_identity`."""
-        config = self._replica.config
-        location = config.backup_url or config.backup_dir
-        if not location:
-            return None
-        folder = Bucket(location).folder
-        if folder is None:
-            return Bucket(location)
-        identity = Identity(folder, config.data_dir, may_be_used=self._may_have_used_folder())
-        self._identity = identity
-        return Bucket(location, identity.check)
-
-    def _may_have_used_folder(self) -> bool:
-        """Whether the cluster may have shipped to the folder although this member has no record of that.
-
-        That is so at the first start after a restore, or after an upgrade from a release that kept no such records.
-        """
-        replica = self._replica
-        if not replica.cluster.timeline():
-            is_restored = bool(replica.cluster.lineage())
-            return is_restored and self._is_shared  # a restored member's --backup-dir is often on a new machine
-        if not replica.config.backup_log_retention:
-            return False
-        is_old = replica.store.feature_level < schema.LEVEL_TASK_INDEX
-        return is_old and not has_notes(replica.config.data_dir)
+        self._warn_failure_at = 0.0
+        self._warn_stale_at = self._started_at + WARN_SECONDS  # no warning at first: the first base backup takes time
 
     # Status
 
     @property
     def folder_problem(self) -> str:
         """Why the destination's folder is not to be trusted, and what to do, or "" if all is well."""
-        return self._identity.problem if self._identity else ""
+        return self._destinations.main_problem
 
     @property
     def job_warning(self) -> str:
         """The problem of either folder to which the backup job writes, or "" if all is well."""
-        if self.folder_problem or self._local_identity is None:
-            return self.folder_problem
-        return self._local_identity.problem
+        return self._destinations.main_problem or self._destinations.local_problem
 
     @property
     def is_heartbeat_refused(self) -> bool:
@@ -192,11 +159,10 @@ class LogShipper:
         """
         replica = self._replica
         coverage = self._coverage
-        if self._root is None:
+        if not self._is_enabled:
             return 0.0
-        is_unconfirmed = self._identity is not None and self._identity.is_unconfirmed
-        if is_unconfirmed or coverage is None or coverage.listed_at is None:
-            return replica.now() - self._started
+        if self._destinations.is_main_unconfirmed or coverage is None or coverage.listed_at is None:
+            return replica.now() - self._started_at
 
         lag = 0.0
         since = self._unrestorable_since(coverage)
@@ -204,7 +170,7 @@ class LogShipper:
             lag = max((replica.log_time() - since) / 1e9, LAG_SECONDS_MIN)
 
         unlisted_seconds = replica.now() - coverage.listed_at
-        if unlisted_seconds > max(STALE_SECONDS, 2 * coverage.audit_seconds):
+        if unlisted_seconds > max(STALE_SECONDS, 2 * coverage.listing_seconds):
             return max(lag, unlisted_seconds)
         return lag
 
@@ -215,11 +181,11 @@ class LogShipper:
         Shipped files have cluster times, which adding `read_offset` converts to log times.
         """
         store = self._replica.store
-        if coverage.point is None:  # nothing can be restored, so count from the timeline's beginning
+        if coverage.last_restorable_file is None:  # count from the timeline's beginning
             return started_at(coverage.timeline.name) + read_offset(store)
-        safe_index = coverage.restorable
+        safe_index = coverage.restorable_index
         if self._writer is not None:
-            safe_index = min(safe_index, self._writer.shipped)
+            safe_index = min(safe_index, self._writer.shipped_index)
         if safe_index >= store.applied_index:
             return None
 
@@ -229,7 +195,7 @@ class LogShipper:
 
         entries = applied_entries(self._storage, store, safe_index + 1, store.applied_index)
         if not entries:
-            return coverage.point.time + read_offset(store)
+            return coverage.last_restorable_file.time + read_offset(store)
         for entry in entries:
             time = entry_time(entry)
             if time:  # an entry without requests has no time
@@ -240,12 +206,12 @@ class LogShipper:
     @property
     def restorable_time(self) -> int:
         """The cluster time of the newest state that can be restored, or 0 if none is known."""
-        if self._coverage is None or self._coverage.point is None:
+        if self._coverage is None or self._coverage.last_restorable_file is None:
             return 0
-        return self._coverage.point.time
+        return self._coverage.last_restorable_file.time
 
     def status(self) -> ShippingStatus | None:
-        if self._root is None:
+        if not self._is_enabled:
             return None
         lag = self.lag_seconds
         problem = self.folder_problem or self._heartbeat_problem
@@ -268,7 +234,7 @@ class LogShipper:
 
     async def compact(self, index: int) -> None:
         """Compact the log up to `index`, except for entries that may still have to be shipped."""
-        if self._root is not None:
+        if self._is_enabled:
             needed_after = max(self._shipped_index(), self._storage.first_index - 1)
             if needed_after < index and self._storage.bytes_after(needed_after) <= HELD_BYTES_MAX:
                 index = needed_after
@@ -276,7 +242,7 @@ class LogShipper:
 
     def _shipped_index(self) -> int:
         if self._writer is not None:
-            return self._writer.shipped
+            return self._writer.shipped_index
         if self._coverage is not None:
             return self._coverage.next_part_after
         return 0
@@ -286,7 +252,7 @@ class LogShipper:
 
         A log at --backup-url belongs to the whole cluster, and is left alone.
         """
-        if self._root is None or self._is_shared:
+        if not self._is_enabled or self._is_shared:
             return True
         if self._writer is None:
             return False
@@ -326,7 +292,7 @@ class LogShipper:
         """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
         await self._published.wait()
         await self._watch_folders()
-        if self._root is None:
+        if not self._is_enabled:
             return
         self._supervisor.start(self._check_permission(root))
         if self._replica.config.backup_on_bootstrap == "restore":
@@ -344,17 +310,20 @@ class LogShipper:
             await asyncio.sleep(CHECK_SECONDS)
 
     async def _watch_folders(self) -> None:
-        if self._identity is not None:
+        main_folder = self._destinations.main_identity
+        if main_folder is not None:
             if self._joins_shared_log():
                 # Record that the folder is in use, so that an empty folder is never accepted in its place.
-                await self._retry(partial(in_daemon_thread, self._identity.expect), RETRY_SECONDS_MAX)
-            self._supervisor.start(_watch_folder(self._identity))
-        if self._local_identity is not None:
-            self._supervisor.start(_watch_folder(self._local_identity))
+                await self._retry(partial(in_daemon_thread, main_folder.expect), RETRY_SECONDS_MAX)
+            self._supervisor.start(_watch_folder(main_folder))
+
+        local_folder = self._destinations.local_identity
+        if local_folder is not None:
+            self._supervisor.start(_watch_folder(local_folder))
 
     def _joins_shared_log(self) -> bool:
         """Whether this member is new in a cluster that already ships to the destination."""
-        if self._root is None or not self._is_shared:
+        if not self._is_enabled or not self._is_shared:
             return False
         return self._started_empty and bool(self._replica.cluster.timeline())
 
@@ -418,8 +387,8 @@ class LogShipper:
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
         """Track how far another member has shipped, and take over when no member seems to ship."""
         standby = Standby(self._replica, coverage)
-        while standby.idle_checks <= STANDBY_CHECKS:
-            await self._attempt(standby.check)
+        while standby.idle_polls <= STANDBY_CHECKS:
+            await self._attempt(standby.poll)
             await asyncio.sleep(SHIP_SECONDS)
 
         log.warning("the leader does not ship the log, so this member does; check its --backup-url")
@@ -436,16 +405,20 @@ class LogShipper:
         await self._retry(lambda: writer.resume(root), RETRY_SECONDS_MAX)
         self._writer = writer
 
-        self._role_tasks.start(self._repeat(lambda: self._beat(writer), HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
-        self._role_tasks.start(self._audit(writer, coverage))
-        self._role_tasks.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
-        self._role_tasks.start(self._repeat(lambda: self._prune(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))
+        self._role_tasks.start(
+            self._repeat(lambda: self._write_heartbeat(writer), HEARTBEAT_SECONDS, RETRY_SECONDS_MAX)
+        )
+        self._role_tasks.start(self._keep_verifying(writer, coverage))
+        self._role_tasks.start(
+            self._repeat(lambda: self._renew_base_if_due(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX)
+        )
+        self._role_tasks.start(self._repeat(lambda: self._prune_if_due(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))
         await self._repeat(writer.ship, SHIP_SECONDS, RETRY_SECONDS_MAX)
 
-    async def _beat(self, writer: TimelineWriter) -> None:
+    async def _write_heartbeat(self, writer: TimelineWriter) -> None:
         """Store a heartbeat, and report if that is refused, since the lag does not show it."""
         try:
-            await writer.beat()
+            await writer.write_heartbeat()
         except BucketError as error:
             if not isinstance(error, Transient):
                 self._heartbeat_problem = (
@@ -454,7 +427,7 @@ class LogShipper:
             raise
         self._heartbeat_problem = ""
 
-    async def _audit(self, writer: TimelineWriter, coverage: Coverage) -> None:
+    async def _keep_verifying(self, writer: TimelineWriter, coverage: Coverage) -> None:
         """Regularly check that the shipped files still exist, and more rarely that they can be read."""
 
         async def read_back() -> None:
@@ -463,8 +436,8 @@ class LogShipper:
 
         read_at = self._replica.now() + READ_BACK_SECONDS
         while True:
-            await asyncio.sleep(coverage.audit_seconds)
-            await self._retry(writer.audit, RETRY_SECONDS_MAX)
+            await asyncio.sleep(coverage.listing_seconds)
+            await self._retry(writer.verify_listing, RETRY_SECONDS_MAX)
             if self._replica.now() >= read_at and await self._attempt(read_back):
                 read_at = self._replica.now() + READ_BACK_SECONDS
 
@@ -482,13 +455,13 @@ class LogShipper:
         log.warning("the shipped log has entries that this cluster lacks, so a new timeline begins", old=name)
         await self._begin_timeline(replaces=name)
 
-    async def _renew(self, writer: TimelineWriter) -> None:
+    async def _renew_base_if_due(self, writer: TimelineWriter) -> None:
         """Take a new base backup if one is due, and then have the older files pruned."""
         if writer.needs_base:
-            await writer.renew()
+            await writer.renew_base()
             self._prune_at = _AT_ONCE
 
-    async def _prune(self, writer: TimelineWriter) -> None:
+    async def _prune_if_due(self, writer: TimelineWriter) -> None:
         """Prune the shipped log when due. A failure waits for the next regular run, since deleting may be forbidden."""
         if self._replica.now() >= self._prune_at:
             self._prune_at = self._replica.now() + PRUNE_SECONDS
@@ -521,10 +494,10 @@ class LogShipper:
     def _note_failure(self, error: Exception) -> None:
         self.failures += 1
         self.last_failure = _reason_of(error)
-        if self._replica.now() < self._warn_at or error in INTERRUPTIONS:
+        if self._replica.now() < self._warn_failure_at or error in INTERRUPTIONS:
             return
 
-        self._warn_at = self._replica.now() + WARN_SECONDS
+        self._warn_failure_at = self._replica.now() + WARN_SECONDS
         if isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED:
             self._prune_at = _AT_ONCE  # pruning may make room
         log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))

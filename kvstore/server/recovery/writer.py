@@ -26,6 +26,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.mvcc.reads.range import count_keys
+from kvstore.mvcc.store import MvccStore
 from kvstore.server.background import Background
 from kvstore.server.data.backups import Backups
 from kvstore.server.recovery.coverage import Coverage
@@ -54,10 +55,65 @@ class Diverged(Exception):
 
 
 class _KeyPeriod(NamedTuple):
-    """The encryption key for the entries after a log index. None means that they are not encrypted."""
+    """The encryption key for the entries after a log index."""
 
     after: int
     key: bytes | None
+
+
+@final
+class _EncryptionKeys:
+    """Knows which key encrypts which log entries. A key of None means that they are not encrypted.
+
+    The key changes only at a base backup, so that any point in time can be restored with a single key. For example, a
+    base backup at index 500 has a new key while only 400 entries are shipped. The entries 401 to 500 then still get the
+    old key, like the older base backup that they follow.
+    """
+
+    def __init__(self, key: bytes | None) -> None:
+        self._periods = [_KeyPeriod(after=0, key=key)]  # oldest first
+
+    @property
+    def for_next_part(self) -> bytes | None:
+        return self._periods[0].key
+
+    @property
+    def newest(self) -> bytes | None:
+        return self._periods[-1].key
+
+    def change_after(self, index: int, key: bytes | None) -> None:
+        self._periods.append(_KeyPeriod(index, key))
+
+    def forget_shipped(self, shipped_index: int) -> None:
+        """Forget the keys whose entries have all been shipped."""
+        while len(self._periods) > 1 and self._periods[1].after <= shipped_index:
+            del self._periods[0]
+
+    def end_of_next_part(self, applied_index: int) -> int:
+        """Return the last index that the next part may have. A part has one key, so it ends where the key changes."""
+        key_changes = [period.after for period in self._periods[1:]]
+        return min([applied_index, *key_changes])
+
+
+@final
+class _StoreKeyCounter:
+    """Counts the keys in the store, which helps operators tell timelines apart. Only the first count can be slow."""
+
+    def __init__(self, store: MvccStore, background: Background) -> None:
+        self._store = store
+        self._background = background
+        self._last_count: int | None = None
+        self._counting: asyncio.Task[None] | None = None
+
+    async def recent_count(self) -> int | None:
+        """Count again. If that takes longer than COUNT_SECONDS, return the previous count, if there is one."""
+        if self._counting is None or self._counting.done():
+            self._counting = self._background.start(self._count())
+        await asyncio.wait([self._counting], timeout=COUNT_SECONDS)
+        return self._last_count
+
+    async def _count(self) -> None:
+        self._last_count = await count_keys(self._store)
 
 
 @final
@@ -68,9 +124,9 @@ class TimelineWriter:
     """
 
     def __init__(
-        self, replica: Replica, storage: LogStorage, backups: Backups, coverage: Coverage, session: Background
+        self, replica: Replica, storage: LogStorage, backups: Backups, coverage: Coverage, background: Background
     ) -> None:
-        self.shipped = 0  # the entries up to this index have been shipped or skipped
+        self.shipped_index = 0  # the entries up to this index have been shipped or skipped
         self._replica = replica
         self._store = replica.store
         self._storage = storage
@@ -78,51 +134,50 @@ class TimelineWriter:
         self._coverage = coverage
         self._timeline = coverage.timeline
         self._bucket = coverage.timeline.bucket
-        self._session = session
+        self._store_keys = _StoreKeyCounter(replica.store, background)
 
-        self._shipped_fingerprint = ""  # the fingerprint of entry `shipped`, if it is known
-        # The key changes only at a base backup, so that any point in time can be restored with a single key.
-        self._key_periods: list[_KeyPeriod] = []  # oldest first
-        self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
+        self._shipped_fingerprint = ""  # the fingerprint of entry `shipped_index`, if it is known
+        self._encryption_keys = _EncryptionKeys(key=None)  # `resume` reads the real key
+        self._is_base_requested = False  # set when the encryption key has changed, or a file cannot be read
         self._own_parts: set[Part] = set()  # the parts that are taken to be of this cluster, not of a clone
-        self._key_count: int | None = None  # the number of keys in the store, once they have been counted
-        self._counting: asyncio.Task[None] | None = None
-        self._lacks_room = False  # whether the destination has no room for a base backup
+        self._lacks_room_for_base = False
         self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
         self._renewing = asyncio.Lock()
 
     async def resume(self, root: Bucket) -> None:
         """Find where the timeline ends. `root` is the destination that holds all timelines. Raises Diverged."""
-        self._key_periods = [_KeyPeriod(after=0, key=await in_daemon_thread(self._backups.key))]
-        await self.audit()
+        self._encryption_keys = _EncryptionKeys(await in_daemon_thread(self._backups.key))
+        await self.verify_listing()
         # An empty timeline begins at the current state, which its first base backup will hold.
-        self.shipped = self._coverage.next_part_after or self._store.applied_index
+        self.shipped_index = self._coverage.next_part_after or self._store.applied_index
 
         try:
             await self.read_back()
             # A new timeline has no files yet, so it cannot show whether the destination is encrypted.
-            is_new_and_plain = self._coverage.base is None and self._key_periods[0].key is None
+            is_new_and_plain = self._coverage.base is None and self._encryption_keys.for_next_part is None
             if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
                 raise missing_key(root.location)
         except Forbidden as error:
             log.info("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
-            if self._key_periods[0].key is None:
+            if self._encryption_keys.for_next_part is None:
                 log.warning(UNCHECKED_PLAINTEXT, to=root.location)
-            self._wants_base = True
-        log.info("shipping the log", to=self._bucket.location, index=self.shipped)
+            self._is_base_requested = True
+        log.info("shipping the log", to=self._bucket.location, index=self.shipped_index)
 
     # Checks
 
-    async def audit(self) -> None:
+    async def verify_listing(self) -> None:
         """List the timeline's files again, since some may have vanished. Raises Diverged."""
         coverage = self._coverage
-        restorable_before = self._coverage.restorable
+        restorable_before = self._coverage.restorable_index
         await coverage.list_all()
-        if coverage.restorable < restorable_before:
-            log.warning("shipped files are gone or corrupt, so a new base backup is taken", index=coverage.restorable)
-        if coverage.last > self._store.applied_index:
+        if coverage.restorable_index < restorable_before:
+            log.warning(
+                "shipped files are gone or corrupt, so a new base backup is taken", index=coverage.restorable_index
+            )
+        if coverage.last_index > self._store.applied_index:
             await self._replica.linearizable()  # this member may merely be behind
-            if coverage.last > self._store.applied_index:
+            if coverage.last_index > self._store.applied_index:
                 raise Diverged
         await self._check_for_clone()
         await self._notice_key_change()
@@ -133,11 +188,12 @@ class TimelineWriter:
         A cloned machine ships to the same timeline. If it is behind this cluster, only its entries give it away.
         """
         listed = set(self._coverage.parts)
-        if self.shipped:  # 0 during `resume`, which compares the last part itself
+        is_resuming = self.shipped_index == 0
+        if not is_resuming:  # `resume` compares the last part itself
             foreign = sorted(listed - self._own_parts)
             with suppress(Forbidden):
                 for part in foreign[-2:]:  # two, since the newest may be the one that this member is uploading
-                    await self._compare(part, keys=(), with_body=False)
+                    await self._verify_last_entry(part, keys=(), with_body=False)
         self._own_parts |= listed
         self._own_parts.intersection_update(self._coverage.parts)  # forget the parts that are no longer listed
 
@@ -150,31 +206,39 @@ class TimelineWriter:
             # If the part ends before the base backup, read only its header. Restoring the latest state does not need
             # such a part, and it may be encrypted with an earlier key.
             is_needed = coverage.base is None or part.last > coverage.base.last
-            last_fingerprint = await self._compare(part, keys, with_body=is_needed)
-            if last_fingerprint and part.last == self.shipped:
+            last_fingerprint = await self._verify_last_entry(part, keys, with_body=is_needed)
+            if last_fingerprint and part.last == self.shipped_index:
                 self._shipped_fingerprint = last_fingerprint
 
-        # For an unusable base backup, `_read` returns None and makes the next older one `coverage.base`.
-        while (base := coverage.base) is not None:
-            key = await self._read(base, partial(_encryption_key_of, self._timeline, base, keys))
-            current_key = self._key_periods[-1].key or _UNENCRYPTED
-            if key != current_key:
-                self._wants_base = True
-            if key is not None:
-                break
+        await self._read_back_base(keys)
 
-    async def _compare(self, part: Part, keys: Sequence[bytes], *, with_body: bool) -> str | None:
+    async def _read_back_base(self, keys: Sequence[bytes]) -> None:
+        """Request a new base backup unless the newest one is readable and has the current encryption key."""
+        while (base := self._coverage.base) is not None:
+            base_key = await self._read_or_discard(base, partial(_encryption_key_of, self._timeline, base, keys))
+            if base_key is None:  # it was discarded, and `coverage.base` is now the next older one
+                self._is_base_requested = True
+                continue
+
+            current_key = self._encryption_keys.newest or _UNENCRYPTED
+            if base_key != current_key:
+                self._is_base_requested = True
+            return
+
+    async def _verify_last_entry(self, part: Part, keys: Sequence[bytes], *, with_body: bool) -> str | None:
         """Raise Diverged if a part's last entry differs from the one in this member's log.
 
         Returns the fingerprint of that entry, or None if the part is unusable.
         """
-        shipped_fingerprint = await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, with_body))
+        shipped_fingerprint = await self._read_or_discard(
+            part, partial(_last_fingerprint, self._timeline, part, keys, with_body)
+        )
         own_entries = applied_entries(self._storage, self._store, part.last, part.last)
         if shipped_fingerprint and own_entries and fingerprint(own_entries[0]) != shipped_fingerprint:
             raise Diverged
         return shipped_fingerprint
 
-    async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
+    async def _read_or_discard(self, file: Base | Part, read: Callable[[], T]) -> T | None:
         """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
         try:
             return await in_daemon_thread(read)
@@ -186,15 +250,15 @@ class TimelineWriter:
             if not is_fault_of_file(error):
                 raise
             log.warning("a file of the shipped log is unusable", reason=str(error))
-        self._coverage.unusable.add(file.name)
+        self._coverage.unreadable.add(file.name)
         await self._coverage.list_all()
         return None
 
     async def _notice_key_change(self) -> None:
-        if await in_daemon_thread(self._backups.key) != self._key_periods[-1].key:
-            self._wants_base = True
+        if await in_daemon_thread(self._backups.key) != self._encryption_keys.newest:
+            self._is_base_requested = True
 
-    async def beat(self) -> None:
+    async def write_heartbeat(self) -> None:
         """Store a heartbeat, unless the cluster has no quorum."""
         time = self._cluster_time()
         with suppress(KvError):
@@ -210,38 +274,34 @@ class TimelineWriter:
     async def ship(self) -> None:
         """Ship everything that has been applied by now."""
         applied = self._store.applied_index
-        while self.shipped < applied:
-            if self._lacks_room and self._coverage.restorable < self.shipped:
+        while self.shipped_index < applied:
+            if self._lacks_room_for_base and self._coverage.restorable_index < self.shipped_index:
                 # The shipped log has a gap, so these entries are useless until there is a new base backup. Skip them,
                 # to leave the disk space for that backup.
-                self._skip()
+                self._skip_entries()
                 return
             async with self._shipping:
-                # Drop the periods that are shipped completely, so that the first one has the key for the next part.
-                while len(self._key_periods) > 1 and self._key_periods[1].after <= self.shipped:
-                    del self._key_periods[0]
-                # A part has a single key, so it ends at the next change of the key.
-                key_changes = [period.after for period in self._key_periods[1:]]
-                entries = await self._next_entries(min([applied, *key_changes]))
+                self._encryption_keys.forget_shipped(self.shipped_index)
+                entries = await self._next_entries(self._encryption_keys.end_of_next_part(applied))
                 if entries:
                     await self._write_part(entries)
                 else:
-                    self._skip()
+                    self._skip_entries()
 
-    def _skip(self) -> None:
+    def _skip_entries(self) -> None:
         """Continue after entries that cannot be shipped."""
-        if self._coverage.restorable > self.shipped:
-            self.shipped = self._coverage.restorable
+        if self._coverage.restorable_index > self.shipped_index:
+            self.shipped_index = self._coverage.restorable_index
         else:
-            self.shipped = self._store.applied_index
-            if not self._lacks_room:
+            self.shipped_index = self._store.applied_index
+            if not self._lacks_room_for_base:
                 log.warning("entries left the log before they were shipped, so a new base backup is taken")
         self._shipped_fingerprint = ""
 
     async def _next_entries(self, high: int) -> list[Entry]:
         """Read as many entries as can be uploaded in a few seconds, so that a backlog becomes restorable in steps."""
         entries: list[Entry] = []
-        low = self.shipped + 1
+        low = self.shipped_index + 1
         room = self._bucket.link.window  # in bytes
         while low <= high and room > 0:
             batch = applied_entries(self._storage, self._store, low, high, room)
@@ -260,29 +320,21 @@ class TimelineWriter:
         cluster_time = max(log_time - read_offset(self._store), 0)
         part = Part(last=entries[-1].index, first=entries[0].index, data_bytes=size, time=cluster_time)
         header = PartHeader(
-            self._timeline.name, self._shipped_fingerprint, fingerprint(entries[-1]), await self._count_keys()
+            self._timeline.name,
+            self._shipped_fingerprint,
+            fingerprint(entries[-1]),
+            await self._store_keys.recent_count(),
         )
-        key = self._key_periods[0].key
+        key = self._encryption_keys.for_next_part
 
         await self._require_room(size)
         await self._notice_key_change()
         stored = await in_daemon_thread(lambda: self._timeline.write_part(part, header, encode_entries(entries), key))
 
-        self.shipped = part.last
+        self.shipped_index = part.last
         self._shipped_fingerprint = header.last
         self._own_parts.add(stored)
         self._coverage.add(stored)
-
-    async def _count_keys(self) -> int | None:
-        """Return the key count, which helps operators tell timelines apart. Only the first count can be slow."""
-
-        async def count() -> None:
-            self._key_count = await count_keys(self._store)
-
-        if self._counting is None or self._counting.done():
-            self._counting = self._session.start(count())
-        await asyncio.wait([self._counting], timeout=COUNT_SECONDS)
-        return self._key_count
 
     async def _require_room(self, size: int) -> None:
         folder = self._bucket.folder
@@ -297,7 +349,7 @@ class TimelineWriter:
     @property
     def needs_base(self) -> bool:
         coverage = self._coverage
-        if coverage.base is None or coverage.restorable < self.shipped or self._wants_base:
+        if coverage.base is None or coverage.restorable_index < self.shipped_index or self._is_base_requested:
             return True
         if not coverage.parts:
             return False
@@ -308,7 +360,7 @@ class TimelineWriter:
         seconds_max = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
         return coverage.parts[-1].time - coverage.base.time >= seconds_max * 1e9
 
-    async def renew(self) -> None:
+    async def renew_base(self) -> None:
         """Write a new base backup."""
         async with self._renewing:
             await self._write_base()
@@ -317,32 +369,32 @@ class TimelineWriter:
         key = await in_daemon_thread(self._backups.key)
         try:
             await self._require_room_for_base()
-            async with self._backups.frozen_copy(keys=await self._count_keys()) as frozen:
+            async with self._backups.frozen_copy(keys=await self._store_keys.recent_count()) as frozen:
                 self._use_key(key)
                 header = frozen.header
                 base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
                 # Files are marked as corrupt by name. An idle cluster would produce the same name again, so vary it.
-                while base.name in self._coverage.corrupt:
+                while base.name in self._coverage.marked_corrupt:
                     base = base._replace(time=base.time + 1)
                 await in_daemon_thread(lambda: self._bucket.put(base.name, frozen.encoded(key), base.size))
         finally:
             self._use_key(key)  # switch keys even if the backup failed, since the old key may have leaked
-        self._wants_base = False
+        self._is_base_requested = False
         self._coverage.add(base)
 
     async def _require_room_for_base(self) -> None:
         try:
             await self._require_room(self._store.engine.size_bytes())
         except KvError:
-            self._lacks_room = True
+            self._lacks_room_for_base = True
             raise
-        self._lacks_room = False
+        self._lacks_room_for_base = False
 
     def _use_key(self, key: bytes | None) -> None:
         """Encrypt the entries that are applied from now on with `key`. A new key needs a new base backup."""
-        if key != self._key_periods[-1].key:
-            self._key_periods.append(_KeyPeriod(self._store.applied_index, key))
-            self._wants_base = True
+        if key != self._encryption_keys.newest:
+            self._encryption_keys.change_after(self._store.applied_index, key)
+            self._is_base_requested = True
 
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
@@ -351,7 +403,7 @@ class TimelineWriter:
             if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:
-                index = self._coverage.base.last if self._coverage.base else self.shipped
+                index = self._coverage.base.last if self._coverage.base else self.shipped_index
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
         log.info("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 
@@ -359,7 +411,7 @@ class TimelineWriter:
         """Delete the files that are older than the retention period, and newer ones too if the disk is short."""
         since = self._cluster_time() - int(self._replica.config.backup_log_retention * 1e9)
         store_bytes = self._store.engine.size_bytes()
-        unusable = self._coverage.unusable | self._coverage.corrupt
+        unusable = self._coverage.unreadable | self._coverage.marked_corrupt
         early = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))
         if early is not None:
             log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(early.time))

@@ -49,7 +49,7 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # maximum queued bytes, counted sep
 FORWARDED_REQUESTS_MAX: Final = 20_000  # maximum number of forwarded requests in the queue
 # Allowance on top of the request size limit, so that adding an idempotency tag never makes a request too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
-NOT_HANDED_OUT: Final = -1  # in place of a term: the node has not taken the request yet
+NOT_TAKEN: Final = -1  # in place of a term: the node has not taken the request yet
 NO_TIME: Final = 0  # the time of a batch that is not a log entry
 DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which deadlines are checked
 TOO_DEEP: Final = KvError(
@@ -61,16 +61,16 @@ TOO_DEEP: Final = KvError(
 class _Arrival:
     """The data that all requests of one `add` call share."""
 
-    __slots__ = ("began", "op", "since")
+    __slots__ = ("histogram_time", "op", "time")
 
-    def __init__(self, op: Op, since: float) -> None:
+    def __init__(self, op: Op, time: float) -> None:
         self.op = op
-        self.since = since  # the arrival time by the member's clock, for the deadline
-        self.began = Histogram.now()  # the arrival time by the histograms' clock
+        self.time = time  # the arrival time by the member's clock, for the deadline
+        self.histogram_time = Histogram.now()  # the arrival time by the histograms' clock
 
 
 @final
-class _Waiting:
+class _PendingRequest:
     """A request from its arrival until its response."""
 
     __slots__ = ("arrival", "data", "done", "sequence", "term")
@@ -80,7 +80,7 @@ class _Waiting:
         self.data = data  # encoded Request
         self.done = done
         self.arrival = arrival
-        self.term = NOT_HANDED_OUT  # the term in which the Raft node took the request
+        self.term = NOT_TAKEN  # the term in which the Raft node took the request
 
 
 @final
@@ -111,7 +111,7 @@ class Batcher(ProposalSource):
         round_trip: in seconds; it decides how many entries may be in flight.
         """
         self._boot = boot
-        self._head = encode_head(member_id, boot)  # the encoded fields with which all of our requests begin
+        self._request_prefix = encode_head(member_id, boot)  # the encoded fields that all our requests share
         self._request_bytes_max = request_bytes_max
         self._timeout = timeout
         self._term = term
@@ -123,14 +123,14 @@ class Batcher(ProposalSource):
         self._round_trip = round_trip
 
         self.sequence = 0  # the sequence number of the newest request
-        self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence, oldest first
-        self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
-        self._queue_bytes = 0
+        self._pending: dict[int, _PendingRequest] = {}  # all requests without a response, by sequence, oldest first
+        self._own_queue: deque[_PendingRequest] = deque()  # not taken by the node yet; some may have timed out
+        self._own_bytes = 0
         self._forwarded: deque[bytes] = deque()  # encoded Requests
         self._forwarded_bytes = 0
-        self._seen: dict[int, tuple[int, int]] = {}  # member -> the highest (boot, sequence) that it has forwarded
+        self._last_forwarded: dict[int, tuple[int, int]] = {}  # by follower: its highest (boot, sequence)
 
-        self._taken: list[_Waiting] = []  # the requests that the last `take` returned
+        self._taken_own: list[_PendingRequest] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
         self._is_lingering = False  # whether the last `take` held the requests back to wait for more
         self._leading = False  # whether this member was the leader at the last `take`
@@ -147,7 +147,7 @@ class Batcher(ProposalSource):
     @property
     def waiting(self) -> int:
         """How many requests of our own clients have no response yet."""
-        return len(self._waiting)
+        return len(self._pending)
 
     def add(self, proposals: list[Proposal], now: float) -> bool:
         """Queue requests of one kind, and return whether to wake the node. A refused request fails at once."""
@@ -162,7 +162,7 @@ class Batcher(ProposalSource):
 
             sequence = self.sequence + 1
             data = encode_tail(
-                self._head,
+                self._request_prefix,
                 proposal.op,
                 proposal.raw,
                 sequence,
@@ -179,19 +179,19 @@ class Batcher(ProposalSource):
                 continue
 
             self.sequence = sequence
-            waiting = _Waiting(sequence, data, proposal.done, arrival)
-            self._waiting[sequence] = waiting
-            self._queue.append(waiting)
-            self._queue_bytes += len(data)
-        return not self._is_lingering or self._is_full(FULL_BYTES) or self._linger.is_filled(self._queued)
+            pending = _PendingRequest(sequence, data, proposal.done, arrival)
+            self._pending[sequence] = pending
+            self._own_queue.append(pending)
+            self._own_bytes += len(data)
+        return not self._is_lingering or self._is_full(FULL_BYTES) or self._linger.is_filled(self._queued_count)
 
     def _is_full(self, bytes_max: int) -> bool:
-        """Whether the waiting requests fill an entry."""
-        return self._queue_bytes + self._forwarded_bytes >= bytes_max or self._queued >= ENTRY_REQUESTS_MAX
+        """Whether the queued requests fill an entry."""
+        return self._own_bytes + self._forwarded_bytes >= bytes_max or self._queued_count >= ENTRY_REQUESTS_MAX
 
     @property
-    def _queued(self) -> int:
-        return len(self._queue) + len(self._forwarded)
+    def _queued_count(self) -> int:
+        return len(self._own_queue) + len(self._forwarded)
 
     def _should_wait(self, leading: bool) -> bool:
         """Whether the next entry should wait for more requests.
@@ -200,12 +200,12 @@ class Batcher(ProposalSource):
         """
         if leading and self._unapplied() >= in_flight_max(self._round_trip()):
             return True
-        return self._linger.should_wait(self._queued)
+        return self._linger.should_wait(self._queued_count)
 
     def _refusal(self) -> KvError | None:
         if self._stopped:
             return STOPPED
-        if len(self._waiting) >= WAITING_REQUESTS_MAX or self._queue_bytes >= WAITING_BYTES_MAX:
+        if len(self._pending) >= WAITING_REQUESTS_MAX or self._own_bytes >= WAITING_BYTES_MAX:
             return TOO_MANY_REQUESTS
         return None
 
@@ -219,24 +219,26 @@ class Batcher(ProposalSource):
                 return []
             self.may_begin = None
 
-        batches = self._take(bytes_max, leading)
+        batches = self._next_batch(bytes_max, leading)
         # Refuse requests that are nested too deeply. Protobuf parses only 100 levels, and the batch adds some. An entry
         # that cannot be parsed would stop every member, even after a restart. Forwarded requests need no check, since
         # they have already been parsed inside a batch.
-        while batches and self._taken and not is_readable(batches[0]):
-            too_deep = [waiting for waiting in self._taken if not is_readable(encode_batch(NO_TIME, [waiting.data]))]
+        while batches and self._taken_own and not is_readable(batches[0]):
+            too_deep = [
+                pending for pending in self._taken_own if not is_readable(encode_batch(NO_TIME, [pending.data]))
+            ]
             self._fail(too_deep, TOO_DEEP)
             self._put_back()
-            batches = self._take(bytes_max, leading)
+            batches = self._next_batch(bytes_max, leading)
         return batches
 
-    def _take(self, bytes_max: int, leading: bool) -> list[bytes]:
+    def _next_batch(self, bytes_max: int, leading: bool) -> list[bytes]:
         """Return the next batch as a list of one item, or an empty list if no batch is due."""
-        self._taken = []
+        self._taken_own = []
         self._taken_forwarded = []
         self._is_lingering = False
         has_forwarded = leading and len(self._forwarded) > 0
-        if not self._queue and not has_forwarded:
+        if not self._own_queue and not has_forwarded:
             self._drop_forwarded()
             return []
 
@@ -275,29 +277,33 @@ class Batcher(ProposalSource):
             return []
 
         if level_request:  # it gets sequence 0, since nobody waits for its result
-            requests.insert(
-                0,
-                encode_tail(
-                    self._head, Op.FEATURE_LEVEL, level_request, sequence=0, user="", auth_revision=0, request_id=""
-                ),
+            encoded = encode_tail(
+                self._request_prefix,
+                Op.FEATURE_LEVEL,
+                level_request,
+                sequence=0,
+                user="",
+                auth_revision=0,
+                request_id="",
             )
+            requests.insert(0, encoded)
         return [encode_batch(self._stamp(), requests)]
 
     def _take_own(self, requests: list[bytes], bytes_max: int, count_max: int) -> int:
         """Move our own requests to `requests`, and return their size. The first request may exceed `bytes_max`."""
         term = self._term()
         size = 0
-        while self._queue and len(requests) < count_max:
-            if requests and size + len(self._queue[0].data) > bytes_max:
+        while self._own_queue and len(requests) < count_max:
+            if requests and size + len(self._own_queue[0].data) > bytes_max:
                 break
-            waiting = self._queue.popleft()
-            self._queue_bytes -= len(waiting.data)
-            if waiting.sequence not in self._waiting:
+            pending = self._own_queue.popleft()
+            self._own_bytes -= len(pending.data)
+            if pending.sequence not in self._pending:
                 continue  # the request has timed out, so it must not be proposed
-            waiting.term = term
-            size += len(waiting.data)
-            requests.append(waiting.data)
-            self._taken.append(waiting)
+            pending.term = term
+            size += len(pending.data)
+            requests.append(pending.data)
+            self._taken_own.append(pending)
         return size
 
     def _take_forwarded(self, requests: list[bytes], free_bytes: int) -> None:
@@ -312,23 +318,23 @@ class Batcher(ProposalSource):
 
     @property
     def has_more(self) -> bool:
-        return bool(self._queue or self._forwarded)
+        return bool(self._own_queue or self._forwarded)
 
     def receive(self, sender: NodeId, data: list[bytes]) -> None:
         """Queue the requests that a follower has forwarded. Those that do not fit are dropped, and time out there."""
         fail("batchBeforeReceive")
-        for item in data:
+        for encoded_batch in data:
             try:
-                batch = decode_batch(item)
+                batch = decode_batch(encoded_batch)
             except CommandError as error:
                 log.warning("dropped a malformed forwarded batch", sender=f"{sender:x}", reason=str(error))
                 continue
             for request in batch.requests:
                 identity = (request.boot, request.sequence)
                 # A follower forwards only its own requests, once and in order, so drop any request that breaks this.
-                if request.member != sender or identity <= self._seen.get(sender, (0, 0)):
+                if request.member != sender or identity <= self._last_forwarded.get(sender, (0, 0)):
                     continue
-                self._seen[sender] = identity
+                self._last_forwarded[sender] = identity
                 encoded = request.SerializeToString()
                 if not self._forwarded_fits(len(encoded)):
                     return
@@ -341,14 +347,14 @@ class Batcher(ProposalSource):
 
     def _put_back(self) -> None:
         # The requests go to the front of the queue, so that one caller's requests keep their order.
-        for waiting in reversed(self._taken):
-            waiting.term = NOT_HANDED_OUT
-            self._queue.appendleft(waiting)
-            self._queue_bytes += len(waiting.data)
+        for pending in reversed(self._taken_own):
+            pending.term = NOT_TAKEN
+            self._own_queue.appendleft(pending)
+            self._own_bytes += len(pending.data)
         for request in reversed(self._taken_forwarded):
             self._forwarded.appendleft(request)
             self._forwarded_bytes += len(request)
-        self._taken = []
+        self._taken_own = []
         self._taken_forwarded = []
 
     def _forwarded_fits(self, size: int) -> bool:
@@ -372,22 +378,22 @@ class Batcher(ProposalSource):
             return
 
         arrival: _Arrival | None = None
-        together = 0  # consecutive results from the same `add` call; their latency is recorded in one step
+        same_arrival_count = 0  # consecutive results from the same `add` call; their latency is recorded in one step
         for sequence, result in results:
-            waiting = self._waiting.pop(sequence, None)
-            if waiting is not None:
-                waiting.done(result)
-                if waiting.arrival is not arrival:
-                    _measure(arrival, was_applied=True, count=together)
-                    arrival = waiting.arrival
-                    together = 0
-                together += 1
-        _measure(arrival, was_applied=True, count=together)
+            pending = self._pending.pop(sequence, None)
+            if pending is not None:
+                pending.done(result)
+                if pending.arrival is not arrival:
+                    _record_latency(arrival, was_applied=True, count=same_arrival_count)
+                    arrival = pending.arrival
+                    same_arrival_count = 0
+                same_arrival_count += 1
+        _record_latency(arrival, was_applied=True, count=same_arrival_count)
 
         if results:
             # A follower always pipelines, since it forwards without waiting for its earlier requests.
             is_pipelining = not self._leading or in_flight_max(self._round_trip()) > 1
-            self._linger.answered(len(results), self._queued, is_pipelining)
+            self._linger.answered(len(results), self._queued_count, is_pipelining)
 
     def applied(self, term: Term) -> None:
         """Record that an entry of `term` has been applied, and fail the requests that were taken in an earlier term.
@@ -397,52 +403,52 @@ class Batcher(ProposalSource):
         if term <= self._applied_term:
             return
         self._applied_term = term
-        lost = [waiting for waiting in self._waiting.values() if NOT_HANDED_OUT < waiting.term < term]
+        lost = [pending for pending in self._pending.values() if NOT_TAKEN < pending.term < term]
         self._fail(lost, LEADER_CHANGED)
 
-    def jumped(self, seen: tuple[int, int]) -> None:
+    def fail_skipped(self, last_in_snapshot: tuple[int, int]) -> None:
         """Fail our requests whose log entries were skipped by installing a snapshot.
 
-        `seen` is the (boot, sequence) of our newest request in the snapshot. Those entries will never be applied here,
-        so their results are lost. The callers get an error that means "outcome unknown".
+        `last_in_snapshot` is the (boot, sequence) of our newest request in the snapshot. Those entries will never be
+        applied here, so their results are lost. The callers get an error that means "outcome unknown".
         """
-        boot, sequence = seen
+        boot, sequence = last_in_snapshot
         if boot == self._boot:
-            self._fail([waiting for waiting in self._waiting.values() if waiting.sequence <= sequence], TIMEOUT)
+            self._fail([pending for pending in self._pending.values() if pending.sequence <= sequence], TIMEOUT)
 
     # Called by the server
 
     def expire(self, now: float) -> None:
         """Fail the requests whose deadline has passed. All have the same timeout, so these are the oldest."""
-        due: list[_Waiting] = []
-        for waiting in self._waiting.values():
-            if now - waiting.arrival.since < self._timeout:
+        due: list[_PendingRequest] = []
+        for pending in self._pending.values():
+            if now - pending.arrival.time < self._timeout:
                 break
-            due.append(waiting)
+            due.append(pending)
 
-        for waiting in due:
-            del self._waiting[waiting.sequence]
-            waiting.done(self._timeout_error(waiting.arrival.since))
-            _measure(waiting.arrival, was_applied=False)
+        for pending in due:
+            del self._pending[pending.sequence]
+            pending.done(self._timeout_error(pending.arrival.time))
+            _record_latency(pending.arrival, was_applied=False)
         self.failed += len(due)
 
     def stop(self) -> None:
         """Fail all waiting requests, because nothing will be applied any more."""
         self._stopped = True
-        self._fail(list(self._waiting.values()), STOPPED)
+        self._fail(list(self._pending.values()), STOPPED)
 
-    def _fail(self, lost: list[_Waiting], error: KvError) -> None:
-        for waiting in lost:
-            self._waiting.pop(waiting.sequence, None)
-            waiting.done(error)
-            _measure(waiting.arrival, was_applied=False)
+    def _fail(self, lost: list[_PendingRequest], error: KvError) -> None:
+        for pending in lost:
+            self._pending.pop(pending.sequence, None)
+            pending.done(error)
+            _record_latency(pending.arrival, was_applied=False)
         self.failed += len(lost)
 
 
-def _measure(arrival: _Arrival | None, was_applied: bool, count: int = 1) -> None:
+def _record_latency(arrival: _Arrival | None, was_applied: bool, count: int = 1) -> None:
     """Record the latency of `count` requests that arrived together and complete now.
 
     `was_applied` is true if they reached the state machine, even if it rejected them (as in etcd).
     """
     if arrival is not None:
-        REQUESTS[arrival.op.name, was_applied].observe(Histogram.now() - arrival.began, count)
+        REQUESTS[arrival.op.name, was_applied].observe(Histogram.now() - arrival.histogram_time, count)

@@ -106,7 +106,7 @@ class SpaceJobs:
         quota = self._quota
         leads = self._replica.leads
         quota_bytes = quota.limit_bytes
-        is_almost_full = quota.disarms_when_freed or quota.stored_bytes >= FOLLOWER_SHARE * quota_bytes
+        is_almost_full = quota.has_full_store_alarm or quota.stored_bytes >= FOLLOWER_SHARE * quota_bytes
         is_in_charge = leads or is_almost_full
         reclaims = quota.reclaims and is_in_charge
         return Policies(

@@ -61,7 +61,7 @@ class Meter:
             live_bytes=store.live.keys + store.task_bytes,
             old_bytes=store.live.total - store.live.keys,
             receipt_bytes=self._quota.receipt_bytes,
-            has_alarm=self._quota.disarms_when_freed,
+            has_alarm=self._quota.has_full_store_alarm,
             queues=queues,
             finished_bytes={prefix: finished_sizes.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
         )

@@ -51,7 +51,7 @@ class Quota:
         self.tight = self._could_one_request_fill()
 
         self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        self.disarms_when_freed = False
+        self.has_full_store_alarm = False
         self._track_alarm(self.needs_reclaiming)
 
     @property
@@ -92,15 +92,15 @@ class Quota:
         return self.used_bytes + self._request_bytes_max >= limit_bytes
 
     def _track_alarm(self, is_store_full: bool) -> None:
-        """Decide whether this member will disarm its own alarm once there is room.
+        """Decide whether this member's alarm is due to a full store, and so is disarmed once there is room.
 
-        It does so only if the store was full at some time while the alarm was active. An alarm that an operator has
+        That is so only if the store was full at some time while the alarm was active. An alarm that an operator has
         raised on a half-empty store, for example, is left to the operator.
         """
         if self._own_alarm not in self._alarms.active:
-            self.disarms_when_freed = False
+            self.has_full_store_alarm = False
         elif is_store_full:
-            self.disarms_when_freed = True
+            self.has_full_store_alarm = True
 
     @property
     def has_alarm(self) -> bool:
@@ -109,7 +109,7 @@ class Quota:
 
     async def disarm_if_freed(self) -> None:
         """Disarm the alarm that a full store has raised, if there is room again. Raises KvError."""
-        if self.disarms_when_freed and not self.needs_reclaiming:
+        if self.has_full_store_alarm and not self.needs_reclaiming:
             member = self._replica.member_id
             request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
             await self._replica.propose_one(Op.ALARM, request.SerializeToString())
@@ -120,7 +120,7 @@ class Quota:
         self.used_bytes = self._counted_bytes()
         self.tight = self._could_one_request_fill()
         if not self.tight:
-            if self.disarms_when_freed:
+            if self.has_full_store_alarm:
                 self._track_alarm(is_store_full=False)
             return
 

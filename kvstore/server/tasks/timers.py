@@ -25,6 +25,7 @@ from kvstore.state.cluster.alarms import raised
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.commands.timers import deletes_dead_letter
+from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import schedules
 from kvstore.state.tasks.tables.schedules import read_schedule
@@ -82,6 +83,33 @@ class _SkippedRuns:
 
 
 @final
+class _RunTimeouts:
+    """Finds the attempts that have exceeded their run timeout.
+
+    A worker may have finished in time, but been unable to report that because the cluster had no leader. So after an
+    outage, no attempt times out for REPORT_SECONDS.
+    """
+
+    def __init__(self) -> None:
+        # Both are times of the event loop.
+        self._polled_at = -math.inf
+        self._grace_ends_at = 0.0
+
+    def poll(self, ledger: Ledger, log_time: int) -> list[int]:
+        """Return the fencing tokens of the attempts that time out now."""
+        loop_time = asyncio.get_running_loop().time()
+        had_outage = loop_time - self._polled_at > PAUSE_SECONDS
+        self._polled_at = loop_time
+
+        report_deadline = log_time + int(REPORT_SECONDS * 1000) * MILLISECOND
+        if had_outage and ledger.overdue(report_deadline):
+            self._grace_ends_at = loop_time + REPORT_SECONDS
+        if loop_time < self._grace_ends_at:
+            return []
+        return ledger.overdue(log_time)[:TIMERS_MAX]
+
+
+@final
 class TaskClock:
     """Polls for delayed tasks, schedules and run timeouts that are due. One proposal is in flight at a time."""
 
@@ -98,8 +126,7 @@ class TaskClock:
         self._knows_time = knows_time
         self._tasks = tasks
         self._proposing = False  # also true during the pause after a failure
-        self._polled_at = -math.inf  # the event loop time of the last poll
-        self._timeouts_from = 0.0  # no attempt times out before this event loop time
+        self._run_timeouts = _RunTimeouts()
         self._log_at = -math.inf
         self._skipped_runs = _SkippedRuns(replica)
         self._has_more = False  # whether timers are due that did not fit into the last proposal
@@ -118,7 +145,7 @@ class TaskClock:
 
         try:
             self._skipped_runs.report()
-            due = self._due(self._replica.log_time())
+            due = self._collect_due(self._replica.log_time())
             self._skipped_runs.before_proposal(due.next)
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
@@ -127,18 +154,18 @@ class TaskClock:
             return
         if due.ByteSize():
             self._proposing = True
-            self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
+            self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._on_result)])
 
-    def _due(self, now: int) -> TasksDue:
+    def _collect_due(self, now: int) -> TasksDue:
         """Collect the next proposal, and set `_has_more`.
 
         It has the attempts that have timed out, the queues that a limit no longer blocks, and the timers that are due.
         For each schedule among those, `next` has the time of the following run.
         """
         ledger = self._tasks.ledger
-        timers = self._timers(now)
+        timers = self._scan_due_timers(now)
         rows = TaskRows(self._replica.store)
-        due = TasksDue(tokens=self._timed_out(now), queues=ledger.unblocked_queues(now))
+        due = TasksDue(tokens=self._run_timeouts.poll(ledger, now), queues=ledger.unblocked_queues(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
         reserved_sizes: list[int] = []
 
@@ -149,12 +176,14 @@ class TaskClock:
                 continue
 
             name = value.removeprefix(schedules.TIMER).decode()
-            is_full = not self._reserve_room(name, reserved_sizes)
-            if due.next and is_full != due.is_full:
-                break  # a proposal either runs or skips all of its schedules
-            due.is_full = is_full
+            must_skip_run = not self._reserve_room(name, reserved_sizes)
+            # A proposal has one flag, `is_full`, so it either runs or skips all of its schedules.
+            has_schedules = bool(due.next)
+            if has_schedules and must_skip_run != due.is_full:
+                break
+            due.is_full = must_skip_run
             due.timers.append(timer)
-            due.next[name] = self._next_time(name, now // MILLISECOND)
+            due.next[name] = self._next_run_time(name, now // MILLISECOND)
             if self._replica.now() >= deadline:
                 break
 
@@ -179,24 +208,7 @@ class TaskClock:
         reserved_sizes.append(size)
         return True
 
-    def _timed_out(self, now: int) -> list[int]:
-        """Return the fencing tokens of the attempts that have exceeded their run timeout.
-
-        An outage may delay workers' completions, so the list is empty for REPORT_SECONDS after an outage.
-        """
-        ledger = self._tasks.ledger
-        loop_time = asyncio.get_running_loop().time()
-        had_outage = loop_time - self._polled_at > PAUSE_SECONDS
-        self._polled_at = loop_time
-
-        report_deadline = now + int(REPORT_SECONDS * 1000) * MILLISECOND
-        if had_outage and ledger.overdue(report_deadline):
-            self._timeouts_from = loop_time + REPORT_SECONDS
-        if loop_time < self._timeouts_from:
-            return []
-        return ledger.overdue(now)[:TIMERS_MAX]
-
-    def _next_time(self, name: str, now_ms: int) -> int:
+    def _next_run_time(self, name: str, now_ms: int) -> int:
         """Return the schedule's next run time after the run that is due, or NO_NEXT_RUN."""
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
@@ -213,7 +225,7 @@ class TaskClock:
             # text is too long, it gets no next run instead, since no member will parse it.
             return NO_NEXT_RUN if too_long(schedule) else now_ms + POSTPONED_MS
 
-    def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
+    def _scan_due_timers(self, now: int) -> list[tuple[bytes, bytes]]:
         """Return the key and the value of the timers that are due, and note where the next scan can begin."""
         tasks = self._tasks
         end = timers_until(now)
@@ -228,7 +240,7 @@ class TaskClock:
             tasks.timers_from = end
         return timers
 
-    def _proposed(self, result: Result) -> None:
+    def _on_result(self, result: Result) -> None:
         """Resume polling, which finds any unprocessed timers again. If the proposal failed, wait first."""
         if isinstance(result, KvError):
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._resume)

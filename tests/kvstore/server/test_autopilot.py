@@ -7,23 +7,25 @@ from typing import Any
 
 import pytest
 
-from kvstore.server.members.autopilot import Autopilot, Plan, Seen
+from kvstore.server.members.autopilot import Autopilot, ObservedMember, Plan
 
 
-def voters(count: int, silent: int = 0) -> list[Seen]:
+def voters(count: int, silent: int = 0) -> list[ObservedMember]:
     return [
-        Seen(id=one, name=f"m{one}", is_learner=False, answers=one > silent, match_index=0)
+        ObservedMember(id=one, name=f"m{one}", is_learner=False, is_connected=one > silent, match_index=0)
         for one in range(1, count + 1)
     ]
 
 
-def learner(match: int, *, id_: int = 9, vote_after: float = 10.0, answers: bool = True) -> Seen:
-    return Seen(id=id_, name=f"m{id_}", is_learner=True, answers=answers, match_index=match, vote_after=vote_after)
+def learner(match: int, *, id_: int = 9, vote_after: float = 10.0, is_connected: bool = True) -> ObservedMember:
+    return ObservedMember(
+        id=id_, name=f"m{id_}", is_learner=True, is_connected=is_connected, match_index=match, vote_after=vote_after
+    )
 
 
-def looks(pilot: Autopilot, times: Iterable[int], others: list[Seen], behind: int = 0) -> Plan:
+def looks(pilot: Autopilot, times: Iterable[int], others: list[ObservedMember], behind: int = 0) -> Plan:
     """Poll the autopilot at each of `times` while the log grows by 100 entries a second. Return the last plan."""
-    plans = [pilot.look(now, 100 * now, [*others, learner(100 * now - behind)]) for now in times]
+    plans = [pilot.make_plans(now, 100 * now, [*others, learner(100 * now - behind)]) for now in times]
     return plans[-1][-1]
 
 
@@ -47,7 +49,10 @@ def test_waiting_time_restarts_if_a_learner_lags_or_is_unreachable() -> None:
     looks(pilot, [10], voters(3), behind=500)
     assert looks(pilot, range(11, 21), voters(3)).promote is False
     assert looks(pilot, [21], voters(3)).promote
-    assert "stays a learner: start it" in pilot.look(22, 2200, [*voters(3), learner(2200, answers=False)])[0].text
+    assert (
+        "stays a learner: start it"
+        in pilot.make_plans(22, 2200, [*voters(3), learner(2200, is_connected=False)])[0].text
+    )
 
 
 def test_waiting_time_restarts_after_the_leader_was_suspended() -> None:
@@ -58,13 +63,13 @@ def test_waiting_time_restarts_after_the_leader_was_suspended() -> None:
 
 def test_voter_is_not_replaced_while_other_members_can_reach_it() -> None:
     pilot = Autopilot(7, replace_after=5.0)
-    cut_off = replace(voters(1, silent=1)[0], is_reached=True)
+    cut_off = replace(voters(1, silent=1)[0], is_reached_by_any=True)
     others = [cut_off, *voters(3)[1:]]
     assert looks(pilot, range(100), others).text == "stays a learner while m1 is unreachable"
-    plan = pilot.look(100, 10_000, [*others, learner(10_000)])[0]
+    plan = pilot.make_plans(100, 10_000, [*others, learner(10_000)])[0]
     assert plan.text == "stays a voter: the leader does not reach it, but others do"
-    assert looks(pilot, range(101, 106), [replace(cut_off, is_reached=False), *others[1:]]).promote is False
-    assert looks(pilot, [106], [replace(cut_off, is_reached=False), *others[1:]]).replaces == 1
+    assert looks(pilot, range(101, 106), [replace(cut_off, is_reached_by_any=False), *others[1:]]).promote is False
+    assert looks(pilot, [106], [replace(cut_off, is_reached_by_any=False), *others[1:]]).replaces == 1
 
 
 def test_replacement_voter_is_chosen_from_a_zone_without_voters() -> None:
@@ -73,7 +78,7 @@ def test_replacement_voter_is_chosen_from_a_zone_without_voters() -> None:
     spares = [replace(learner(0, id_=id_), zone=zone) for id_, zone in ((7, "b"), (8, "c"), (9, "a"))]
     pilot = Autopilot(3, replace_after=20.0)
     for now in range(21):
-        plans = pilot.look(now, 0, [*others, *spares])
+        plans = pilot.make_plans(now, 0, [*others, *spares])
     assert [plan.member for plan in plans if plan.promote] == [8]
     text = "takes the vote of m1, which has been unreachable for 20 s; zone c has no other voters"
     assert [plan.text for plan in plans if plan.promote] == [text]
@@ -83,7 +88,7 @@ def test_replacement_voter_is_chosen_from_a_zone_without_voters() -> None:
 def test_learner_without_automatic_promotion_is_never_promoted() -> None:
     pilot = Autopilot(7)
     for now in range(100):
-        [plan] = pilot.look(now, 0, [*voters(3), learner(0, vote_after=0)])
+        [plan] = pilot.make_plans(now, 0, [*voters(3), learner(0, vote_after=0)])
         assert plan == Plan(
             member=9,
             promote=False,
@@ -99,14 +104,14 @@ def test_no_voter_is_added_while_another_voter_is_unreachable() -> None:
 
 
 def test_unreachable_voter_is_not_replaced_by_default() -> None:
-    [plan] = Autopilot(7).look(0, 0, voters(3, silent=1))
+    [plan] = Autopilot(7).make_plans(0, 0, voters(3, silent=1))
     assert plan.member == 1
     assert plan.text == "stays a voter: start it, or if it is gone for good, `kvctl member remove 1`"
 
 
 def test_learner_replaces_a_voter_that_stays_unreachable() -> None:
     pilot = Autopilot(3, replace_after=20.0)
-    first = pilot.look(0, 0, [*voters(3, silent=1), learner(0)])
+    first = pilot.make_plans(0, 0, [*voters(3, silent=1), learner(0)])
     assert "stays a voter for 20 s, then a learner that keeps up can take its vote" in first[0].text
     plan = looks(pilot, range(1, 20), voters(3, silent=1))
     assert plan.text == "is a standby learner: there are 3 voters (--voters-max)"
@@ -121,20 +126,20 @@ def test_learner_replaces_a_voter_that_stays_unreachable() -> None:
 def test_learners_are_promoted_one_at_a_time_up_to_voters_max() -> None:
     pilot = Autopilot(4)
     for now in range(11):
-        plans = pilot.look(now, 0, [*voters(3), learner(0), learner(0, id_=10)])
+        plans = pilot.make_plans(now, 0, [*voters(3), learner(0), learner(0, id_=10)])
     assert [plan.promote for plan in plans] == [True, False]
     assert looks(pilot, range(11, 22), voters(4)).text == "is a standby learner: there are 4 voters (--voters-max)"
 
 
-def steady(pilot: Autopilot, seconds: int, members: list[Seen], wanted: int = 3) -> list[Plan]:
+def steady(pilot: Autopilot, seconds: int, members: list[ObservedMember], wanted: int = 3) -> list[Plan]:
     """Poll the autopilot once a second for `seconds`, and return the plans of the last poll."""
-    plans = [pilot.look(now, 0, members, wanted) for now in range(seconds + 1)]
+    plans = [pilot.make_plans(now, 0, members, wanted) for now in range(seconds + 1)]
     return plans[-1]
 
 
-def serving(count: int, silent: int = 0) -> list[Seen]:
+def serving(count: int, silent: int = 0) -> list[ObservedMember]:
     """Return voters that would forward client requests if they were demoted. The last voter is the leader."""
-    return [replace(one, forwards=True, leads=one.id == count) for one in voters(count, silent)]
+    return [replace(one, serves_as_learner=True, leads=one.id == count) for one in voters(count, silent)]
 
 
 def test_surplus_voters_are_demoted_one_at_a_time() -> None:
@@ -156,11 +161,13 @@ def test_demoted_voter_is_chosen_from_the_zone_with_the_most_voters() -> None:
     assert [plan.member for plan in steady(Autopilot(7), 3, left)] == [3]  # member 5 is the leader, so it is not chosen
 
 
-def when_back(members: list[Seen]) -> tuple[str, int]:
+def when_back(members: list[ObservedMember]) -> tuple[str, int]:
     """Return the voters' zones a minute after zone c has recovered, and the number of promotions and demotions."""
     pilot, changes = Autopilot(7), 0
     for now in range(70):
-        for plan in pilot.look(now, 0, [replace(one, answers=one.zone != "c" or now > 9) for one in members], 3):
+        for plan in pilot.make_plans(
+            now, 0, [replace(one, is_connected=one.zone != "c" or now > 9) for one in members], 3
+        ):
             if plan.promote or plan.demote:
                 changes += 1
                 members = [replace(one, is_learner=plan.demote) if one.id == plan.member else one for one in members]
@@ -172,7 +179,7 @@ def test_recovered_zone_gets_a_voter_again() -> None:
     members = [replace(one, is_learner=one.zone == "c", leads=one.id == 1) for one in members]
     assert when_back(members) == ("abc", 2)
     # No voter of zone b can be demoted, so the autopilot does not start a swap that it could not finish.
-    assert when_back([replace(one, forwards=one.id != 2) for one in members]) == ("abb", 0)
+    assert when_back([replace(one, serves_as_learner=one.id != 2) for one in members]) == ("abb", 0)
     assert when_back([replace(one, zone="") for one in members]) == ("", 0)
 
 
@@ -182,7 +189,7 @@ def test_reachable_voters_are_not_demoted_while_a_voter_is_unreachable() -> None
     text = "stays a voter for 1 s, then becomes a learner, as there are 5 voters, and 4 are wanted: start it"
     assert (plan.member, plan.demote) == (1, False)
     assert plan.text.startswith(text)
-    [plan] = pilot.look(20, 0, serving(5, silent=1), 4)
+    [plan] = pilot.make_plans(20, 0, serving(5, silent=1), 4)
     assert (plan.member, plan.demote) == (1, True)
     both = steady(Autopilot(7, replace_after=20.0), 20, serving(5, silent=2))
     assert [plan.demote for plan in both] == [True, False]
@@ -198,15 +205,15 @@ def test_lagging_voter_is_demoted_first_and_two_lagging_voters_block_demotion() 
     for now in range(20):
         behind = (3,) if now < 10 else (2, 3)
         members = [replace(one, match_index=0 if one.id in behind else 100 * now) for one in serving(5)]
-        [plan] = pilot.look(now, 100 * now, members, 3)
+        [plan] = pilot.make_plans(now, 100 * now, members, 3)
         assert plan.demote is (3 <= now < 10)
     assert "when m3 can be relied on" in plan.text
 
 
 def test_voter_that_would_not_forward_requests_is_not_demoted() -> None:
-    members = [replace(one, forwards=one.id == 2) for one in serving(4)]
+    members = [replace(one, serves_as_learner=one.id == 2) for one in serving(4)]
     assert [plan.member for plan in steady(Autopilot(7), 3, members)] == [2]
-    [plan] = steady(Autopilot(7), 3, [replace(one, forwards=False) for one in members])
+    [plan] = steady(Autopilot(7), 3, [replace(one, serves_as_learner=False) for one in members])
     assert not plan.demote
     assert "it would refuse its clients; start it with --learner-forwards, or `kvctl member remove 1`" in plan.text
 
@@ -223,8 +230,14 @@ class World:
         self.began = 0  # when this leader started polling, or resumed after a pause
         self.last_index = 0
         self.members = {
-            one: Seen(
-                id=one, name=f"m{one}", is_learner=False, answers=True, match_index=0, leads=one == 1, forwards=True
+            one: ObservedMember(
+                id=one,
+                name=f"m{one}",
+                is_learner=False,
+                is_connected=True,
+                match_index=0,
+                leads=one == 1,
+                serves_as_learner=True,
             )
             for one in (1, 2, 3)
         }
@@ -242,8 +255,8 @@ class World:
             before = self.last_index
             self.last_index += self.chance.choice([0, 0, 100])
             self._replicate(before)
-            plans = self.pilot.look(self.now, self.last_index, list(self.members.values()), self.wanted)
-            self.silent_since |= {one.id: self.now for one in self.members.values() if one.answers}
+            plans = self.pilot.make_plans(self.now, self.last_index, list(self.members.values()), self.wanted)
+            self.silent_since |= {one.id: self.now for one in self.members.values() if one.is_connected}
             chosen = [plan for plan in plans if plan.promote or plan.demote]
             assert len(chosen) < 2, "two at once"
             for plan in chosen:
@@ -270,21 +283,21 @@ class World:
             self.wanted = self.chance.choice([0, 1, 3, 4])
         one = self.chance.choice(list(self.members))
         if one != 1 and self.chance.random() < 0.1:  # member 1 is the leader
-            self.members[one] = replace(self.members[one], answers=not self.members[one].answers)
+            self.members[one] = replace(self.members[one], is_connected=not self.members[one].is_connected)
         if len(self.members) < 9 and self.chance.random() < 0.05:
             new = len(self.members) + 1
-            self.members[new] = replace(learner(0, id_=new, vote_after=5.0), forwards=True)
+            self.members[new] = replace(learner(0, id_=new, vote_after=5.0), serves_as_learner=True)
 
     def _replicate(self, before: int) -> None:
         for one in self.members.values():
-            if one.answers and self.chance.random() < 0.9:
+            if one.is_connected and self.chance.random() < 0.9:
                 self.members[one.id] = replace(one, match_index=self.chance.choice([before, self.last_index]))
-            if not one.answers or self.members[one.id].match_index < before:
+            if not one.is_connected or self.members[one.id].match_index < before:
                 self.behind_since[one.id] = self.now
 
-    def _check(self, new: Seen, replaces: int) -> None:
+    def _check(self, new: ObservedMember, replaces: int) -> None:
         voters = [one for one in self.members.values() if not one.is_learner]
-        running = sum(one.answers for one in voters)
+        running = sum(one.is_connected for one in voters)
         if replaces:
             assert not self.members[replaces].is_learner
             silent = self.now - max(self.began, self.silent_since.get(replaces, 0) + 1)
@@ -295,12 +308,12 @@ class World:
         since = max(self.began, self.behind_since.get(new.id, 0))
         assert self.now - since >= new.vote_after - 1, f"it has kept up for {self.now - since} s"
 
-    def _check_demotion(self, voter: Seen) -> None:
+    def _check_demotion(self, voter: ObservedMember) -> None:
         voters = [one for one in self.members.values() if not one.is_learner]
         assert not voter.leads, "it leads"
         assert len(voters) > self.wanted > 0, "nobody is too many"
-        if voter.answers:
-            assert all(one.answers for one in voters), "it answers, and another one does not"
+        if voter.is_connected:
+            assert all(one.is_connected for one in voters), "it answers, and another one does not"
         else:
             silent = self.now - max(self.began, self.silent_since.get(voter.id, 0) + 1)
             assert silent >= REPLACE_AFTER, f"it was silent for {silent} s"
@@ -322,8 +335,8 @@ def test_promotions_and_demotions_are_safe_under_random_failures() -> None:
     ("bug", "reported"),
     [
         ({"PAUSE_SECONDS": 1000.0}, "it has kept up for|it was silent for"),
-        ({"Autopilot._not_ready": lambda *_: ""}, "it has kept up for"),
-        ({"Autopilot._no_room": lambda *_: ""}, "voters run|there are enough"),
+        ({"Autopilot._why_not_ready": lambda *_: ""}, "it has kept up for"),
+        ({"Autopilot._why_no_vacancy": lambda *_: ""}, "voters run|there are enough"),
         ({"_one_at_a_time": lambda plans: plans}, "two at once"),
     ],
 )

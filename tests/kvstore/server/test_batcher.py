@@ -387,9 +387,9 @@ def test_requests_covered_by_a_snapshot_time_out_and_the_others_keep_waiting(wor
     world.add(b"c")
     world.take(leading=False)
     world.add(b"waiting")
-    world.batcher.jumped((BOOT - 1, 9))
+    world.batcher.fail_skipped((BOOT - 1, 9))
     assert world.caller.answers == {}
-    world.batcher.jumped((BOOT, 2))
+    world.batcher.fail_skipped((BOOT, 2))
     assert world.caller.answers == {b"a": errors.TIMEOUT, b"b": errors.TIMEOUT}
     world.batcher.results([(3, errors.LEADER_CHANGED)])
     assert world.caller.answers[b"c"] == errors.LEADER_CHANGED

@@ -8,18 +8,22 @@ from typing import Any
 import pytest
 
 from kvstore.server.members import leader_priority
-from kvstore.server.members.autopilot import Autopilot, Seen
+from kvstore.server.members.autopilot import Autopilot, ObservedMember
 from kvstore.server.members.leader_priority import LeaderPriority
 from tests.kvstore.server.live import Live
 from tests.support.waiting import until
 
 
-def voter(id_: int, priority: int, **fields: Any) -> Seen:
-    healthy = Seen(id=id_, name=f"m{id_}", is_learner=False, answers=True, match_index=0, priority=priority)
+def voter(id_: int, priority: int, **fields: Any) -> ObservedMember:
+    healthy = ObservedMember(
+        id=id_, name=f"m{id_}", is_learner=False, is_connected=True, match_index=0, priority=priority
+    )
     return replace(healthy, **fields)
 
 
-def handovers(seconds: int, others: Callable[[int], list[Seen]], *, fail: bool = False) -> list[tuple[int, int]]:
+def handovers(
+    seconds: int, others: Callable[[int], list[ObservedMember]], *, fail: bool = False
+) -> list[tuple[int, int]]:
     """Poll every second as a leader of priority 1, and return the time and the target of each handover.
 
     With `fail`, each handover fails. Otherwise it succeeds, and this member is elected again at once.
@@ -27,8 +31,8 @@ def handovers(seconds: int, others: Callable[[int], list[Seen]], *, fail: bool =
     rule, pilot, term, found = LeaderPriority(1), Autopilot(7), 1, []
     for now in range(seconds):
         members = [voter(1, 1, leads=True), *others(now)]
-        pilot.look(now, 0, members)
-        for plan in rule.look(now, term, members, pilot.keeps_up):
+        pilot.make_plans(now, 0, members)
+        for plan in rule.make_plans(now, term, members, pilot.keeping_up_since):
             if plan.lead:
                 rule.handing_over(now, plan.member)
                 found.append((now, plan.member))
@@ -42,16 +46,16 @@ def test_leader_hands_over_to_the_highest_priority_after_ten_seconds() -> None:
 
 
 def test_next_priority_is_chosen_if_the_highest_is_unreachable() -> None:
-    assert handovers(11, lambda _: [voter(2, 2), voter(3, 3, answers=False)]) == [(10, 2)]
+    assert handovers(11, lambda _: [voter(2, 2), voter(3, 3, is_connected=False)]) == [(10, 2)]
 
 
 def test_leader_does_not_hand_over_to_a_learner_or_an_equal_or_lower_priority() -> None:
     assert handovers(100, lambda _: [voter(2, 0), voter(3, 1), voter(4, 9, is_learner=True)]) == []
 
 
-@pytest.mark.parametrize("fault", [{"answers": False}, {"match_index": -1}, {"unfit": "it has an alarm"}])
+@pytest.mark.parametrize("fault", [{"is_connected": False}, {"match_index": -1}, {"unfit_reason": "it has an alarm"}])
 def test_flapping_member_becomes_the_leader_only_once_it_is_steady(fault: dict[str, Any]) -> None:
-    def others(now: int) -> list[Seen]:
+    def others(now: int) -> list[ObservedMember]:
         return [voter(2, 2, **fault) if now <= 100 and now % 10 == 0 else voter(2, 2)]
 
     assert handovers(120, others) == [(111, 2)]
@@ -64,7 +68,7 @@ def test_handovers_that_fail_or_do_not_last_are_backed_off(fail: bool) -> None:
 
 
 def test_backoff_is_forgotten_after_an_hour() -> None:
-    found = handovers(4020, lambda now: [voter(2, 2, answers=not 60 < now < 4000)])
+    found = handovers(4020, lambda now: [voter(2, 2, is_connected=not 60 < now < 4000)])
     assert found == [(10, 2), (51, 2), (4010, 2)]
 
 
@@ -76,8 +80,8 @@ def test_leader_chosen_by_an_operator_stays_for_ten_minutes() -> None:
 def test_operators_choice_of_leader_holds_for_only_one_term() -> None:
     rule = LeaderPriority(0)
     members = [voter(2, 2, chosen_term=1)]
-    assert not rule.look(0, 1, members, {2: 0})[0].lead
-    assert rule.look(10, 2, members, {2: 0})[0].lead
+    assert not rule.make_plans(0, 1, members, {2: 0})[0].lead
+    assert rule.make_plans(10, 2, members, {2: 0})[0].lead
 
 
 async def test_follower_that_restarts_with_a_priority_becomes_the_leader(

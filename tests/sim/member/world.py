@@ -143,7 +143,7 @@ class World(Environment):
             self.mark("reads_pipelined")
 
     def _observe_autopilot(self, member: Member, server: KvServer) -> None:
-        carry_out, look = server.autopilot._carry_out, server.autopilot._look
+        carry_out, look = server.autopilot._change_voters, server.autopilot._poll
         applied = [0]  # the applied index at the start of each autopilot poll
 
         async def observed_look() -> None:
@@ -172,8 +172,8 @@ class World(Environment):
                 if len(left) < len(seen) - 1 and not self.options.changes:
                     self.complain(f"{member.name} has left {len(left)} of {len(seen)} voters in one step")
 
-        server.autopilot._carry_out = observed  # type: ignore[method-assign]
-        server.autopilot._look = observed_look  # type: ignore[method-assign]
+        server.autopilot._change_voters = observed  # type: ignore[method-assign]
+        server.autopilot._poll = observed_look  # type: ignore[method-assign]
 
     def _changed(self, member: Member, status: Status) -> None:
         member.note("changed", f"leader {self.name_of(status.leader_id)}")

@@ -19,7 +19,7 @@ from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_n
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc import engine
-from kvstore.server.recovery import coverage, shipper
+from kvstore.server.recovery import coverage, destinations, shipper
 from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
 from tests.support.faulty_s3 import URL, faulty_s3
 from tests.support.waiting import wait_for
@@ -84,7 +84,7 @@ def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, t
         if event == "restore":
             data_dir = restore(tmp_path, share).data_dir
         else:  # an earlier release leaves a lower feature level, no note and no identity
-            patch.setattr(shipper, "schema", SimpleNamespace(LEVEL_DELIVERY=2, LEVEL_TASK_INDEX=99))
+            patch.setattr(destinations, "schema", SimpleNamespace(LEVEL_TASK_INDEX=99))
             for path in [*data_dir.glob("destination-*"), *share.glob(".kvstore-*")]:
                 path.unlink()
         with Member(data_dir, **settings) as member, SyncClient(member.address) as client:
@@ -101,7 +101,7 @@ def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, t
 def test_folder_can_change_at_a_low_feature_level(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shipper, "schema", SimpleNamespace(LEVEL_DELIVERY=2, LEVEL_TASK_INDEX=99))
+    monkeypatch.setattr(destinations, "schema", SimpleNamespace(LEVEL_TASK_INDEX=99))
     for name in "ab":
         with Member(tmp_path / "data", backup_dir=str(folder / name)) as member, SyncClient(member.address) as client:
             put_shipped(client, folder / name, name)
