@@ -79,7 +79,8 @@ def running(program: str, folder: Path, targets: list[str]) -> Iterator[Promethe
     config["scrape_configs"][0]["static_configs"][0]["targets"] = targets
     (folder / "prometheus.yaml").write_text(yaml.safe_dump(config))
     (folder / "alerts.yaml").symlink_to(ROOT / "deploy/chart/monitoring/alerts.yaml")
-    address, log = f"127.0.0.1:{free_ports(1)[0]}", folder / "prometheus.log"
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    log = folder / "prometheus.log"
     command = [Path(program).absolute(), "--config.file=prometheus.yaml", f"--web.listen-address={address}"]
     with log.open("w") as output, subprocess.Popen(command, cwd=folder, stderr=output) as process:
         try:

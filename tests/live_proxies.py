@@ -28,7 +28,8 @@ SECONDS = 60
 @contextmanager
 def proxy(name, programs, cluster, folder):
     """Run a proxy, and yield its address."""
-    at, file = f"127.0.0.1:{free_ports(1)[0]}", folder / f"{name}.yaml"
+    at = f"127.0.0.1:{free_ports(1)[0]}"
+    file = folder / f"{name}.yaml"
     text = re.search(f"```{PROXIES[name]}\n(.*?)```", PAGE.read_text(), re.DOTALL)[1].replace("127.0.0.1:2370", at)
     for number, member in enumerate(cluster.members, 1):
         text = text.replace(f"10.0.0.{number}:2379", member.target)
@@ -58,8 +59,12 @@ class Users:
     """The clients behind one proxy. Each has a connection of its own."""
 
     def __init__(self, name, at):
-        self.name, self.at, self.sent = name, at, 0
-        self.ran, self.watched, self.consumed = [], [], []
+        self.name = name
+        self.at = at
+        self.sent = 0
+        self.ran = []
+        self.watched = []
+        self.consumed = []
 
     async def start(self, stack):
         async def connect():
@@ -89,7 +94,8 @@ class Users:
             stack.callback(task.cancel)
 
     async def send(self):
-        number, self.sent = str(self.sent), self.sent + 1
+        number = str(self.sent)
+        self.sent = self.sent + 1
         writes = [txn.put(f"{self.name}/watched", number), txn.message(self.name, number, key="one")]
         await self.client.txn(then=[*writes, txn.submit(self.job.task(int(number)))])
 

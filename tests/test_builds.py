@@ -110,7 +110,8 @@ async def test_async_call_accepts_an_infinite_timeout(member: Member) -> None:
 
 async def test_channel_accepts_metadata_as_lists_tuples_or_a_dict(member: Member) -> None:
     async with rpc.make_channel(member.address, front="native") as channel:
-        call, request = rpc_pb2_grpc.KVStub(channel).Range, rpc_pb2.RangeRequest(key=b"key")
+        call = rpc_pb2_grpc.KVStub(channel).Range
+        request = rpc_pb2.RangeRequest(key=b"key")
         for metadata in ([["a", "b"]], (("a-bin", bytearray(b"\xff")),), {"a": OwnText("b")}):
             await call(request, metadata=metadata, timeout=Fraction(60), wait_for_ready=1)
         with pytest.raises(ValueError, match="metadata was invalid"):
@@ -311,7 +312,8 @@ async def test_node_accepts_a_duck_typed_storage(tmp_path: Path) -> None:
         def __getattr__(self, name: str) -> Any:
             return getattr(storage, name)
 
-    storage, machine = MemoryStorage(ALONE), Commands(tmp_path / "state")
+    storage = MemoryStorage(ALONE)
+    machine = Commands(tmp_path / "state")
     async with running(raft.Node, Wrapper(), machine) as node:
         node.propose(b"x")
         await until_seen(machine, b"x")
@@ -324,7 +326,8 @@ def test_the_log_can_be_read_while_a_compaction_closes_its_files(tmp_path: Path)
     storage.reset(0, 0, ALONE)
     for index in range(1, 6):
         storage.save(HardState(1, 1, index), [Entry(index, 1, bytes(4000))], True)
-    sizes, close = [], os.close
+    sizes = []
+    close = os.close
 
     def read_and_close(descriptor: int) -> None:
         sizes.append(storage.bytes_stored())
@@ -365,7 +368,8 @@ async def test_a_finalizer_can_call_the_coroutine_that_is_being_destroyed(tmp_pa
 
 
 def test_objects_support_new_attributes_patching_and_weak_references(tmp_path: Path) -> None:
-    transport, config = MemoryTransport(MemoryNetwork(), 1), NodeConfig(core=Config(node_id=1))
+    transport = MemoryTransport(MemoryNetwork(), 1)
+    config = NodeConfig(core=Config(node_id=1))
     makers = {
         "wake": lambda: raft.Node(config, MemoryStorage(ALONE), Commands(tmp_path / "state"), transport),
         "tick": raw_leader,

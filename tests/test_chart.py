@@ -161,7 +161,8 @@ def fake(folder: Path, program: str, script: str) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_removed_member_idles_in_its_pod_and_rejoins_with_an_empty_directory_in_the_next_pod(tmp_path: Path) -> None:
-    data, member = tmp_path / "data", container(manifests()["StatefulSet", "kvstore"]["spec"])
+    data = tmp_path / "data"
+    member = container(manifests()["StatefulSet", "kvstore"]["spec"])
     command = [*member["command"], *member["args"]]
     environment = fake(tmp_path, "kvstore", "ls $ETCD_DATA_DIR") | {"ETCD_DATA_DIR": str(data), "TMPDIR": str(tmp_path)}
     data.mkdir()
@@ -335,7 +336,8 @@ def test_upgrade_is_blocked_if_it_would_restart_a_pod_while_a_lower_ordinal_is_d
     _, flag, script, *pods = hook_command(rendered(tmp_path, "ready.yaml", {})["Job"])
     assert pods == [f"kvstore-{number}.kvstore-peers.default.svc:2381" for number in range(3)]
     with Cluster(1, tmp_path / "cluster") as cluster:
-        up, down = cluster.members[0].target, f"127.0.0.1:{free_ports(1)[0]}"
+        up = cluster.members[0].target
+        down = f"127.0.0.1:{free_ports(1)[0]}"
         for addresses, code in [((up, up, up), 0), ((down, up, up), 1), ((up, up, down), 0), ((down, down, down), 0)]:
             done = subprocess.run(
                 [sys.executable, flag, script, *addresses], capture_output=True, text=True, check=False

@@ -82,7 +82,8 @@ def test_the_health_check_needs_no_login_and_sees_an_alarm(tmp_path: Path) -> No
     with Cluster(1, tmp_path, program=PROGRAM, flags=["--host-whitelist=kvstore.example"]) as cluster:
         member = cluster.members[0]
         alarm = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.ACTIVATE, alarm=rpc_pb2.AlarmType.NOSPACE)
-        maintenance, auth = rpc_pb2_grpc.MaintenanceStub(member.channel), rpc_pb2_grpc.AuthStub(member.channel)
+        maintenance = rpc_pb2_grpc.MaintenanceStub(member.channel)
+        auth = rpc_pb2_grpc.AuthStub(member.channel)
         maintenance.Alarm(alarm)
         assert health_check(member) == (1, f'{member.client_url}: {{"health":"false","reason":"ALARM NOSPACE"}}\n')
         alarm.action = rpc_pb2.AlarmRequest.DEACTIVATE
@@ -97,7 +98,8 @@ def test_the_health_check_needs_no_login_and_sees_an_alarm(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_the_health_check_presents_a_certificate(tmp_path: Path, certificates: Certificates) -> None:
     with Cluster(1, tmp_path, program=PROGRAM, tls=certificates) as cluster:
-        member, other = cluster.members[0], certificates.other
+        member = cluster.members[0]
+        other = certificates.other
         assert health_check(member)[0] == 0
         code, output = health_check(member, KVCTL_CERT=str(other.cert), KVCTL_KEY=str(other.key))
         assert (code, output.startswith(member.client_url)) == (1, True), "the member's CA has not signed this one"

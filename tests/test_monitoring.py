@@ -85,7 +85,8 @@ def rolling_restart() -> Values:
     stops = dict(zip(SCRAPED_AT, range(3, 13, 2), strict=True))
     values: Values = {}
     for member, stop in stops.items():
-        before, after = counting(*stops.values()), counting(*[one for one in stops.values() if one >= stop])
+        before = counting(*stops.values())
+        after = counting(*[one for one in stops.values() if one >= stop])
         values[f"^up.*{member}"] = during(stop, stop + 1, 0, 1)
         values[f"start_time.*{member}"] = during(0, stop + 1, -86_400, (stop + 1) * MINUTE)
         values[f"leader_changes.*{member}"] = lambda at, stop=stop, before=before, after=after: (
@@ -343,7 +344,8 @@ def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promto
     """Scenarios of equal length share one promtool test as separate jobs, because each test costs 0.25 s."""
     real = real_samples(page)
     healthy = stored(SCENARIOS["healthy"], real)
-    series, checks = defaultdict(list), defaultdict(list)
+    series = defaultdict(list)
+    checks = defaultdict(list)
     for name, scenario in SCENARIOS.items():
         job = f'job="kvstore: {name}"'
         for one, values in needed_series(stored(scenario, real), healthy).items():

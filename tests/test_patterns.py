@@ -32,6 +32,7 @@ def put(member: Member, key: str, value: str) -> int:
     return json.loads(at(member, "put", key, value, "-w", "json"))["header"]["revision"]
 
 
+@pytest.mark.slow
 def test_client_server_every_member_reads_what_one_has_written(cluster: Cluster) -> None:
     put(cluster.members[0], "color", "green")
     assert [at(member, "get", "color") for member in cluster.members] == [b"color\ngreen\n"] * 3
@@ -39,7 +40,8 @@ def test_client_server_every_member_reads_what_one_has_written(cluster: Cluster)
 
 def test_publish_subscribe_a_watch_gets_the_writes_to_other_members(cluster: Cluster, tmp_path: Path) -> None:
     first, second, third = cluster.members
-    revision, events = put(first, "news/1", "before"), tmp_path / "events"
+    revision = put(first, "news/1", "before")
+    events = tmp_path / "events"
     command = [program("etcdctl"), f"--endpoints={third.target}", "watch", "--prefix", "news/", f"--rev={revision}"]
     with events.open("wb") as out, subprocess.Popen(command, stdout=out, env=environment()) as watch:
         try:
@@ -53,7 +55,8 @@ def test_publish_subscribe_a_watch_gets_the_writes_to_other_members(cluster: Clu
 
 def test_event_sourcing_the_history_outlives_a_compaction(cluster: Cluster) -> None:
     member = cluster.members[0]
-    old, new = put(member, "size", "small"), put(member, "size", "large")
+    old = put(member, "size", "small")
+    new = put(member, "size", "large")
     assert at(member, "get", "size", f"--rev={old}") == b"size\nsmall\n"
     at(member, "compact", str(new))
     assert "compacted" in etcdctl(cluster, ["get", "size", f"--rev={old}"]).error
@@ -63,10 +66,8 @@ def test_event_sourcing_the_history_outlives_a_compaction(cluster: Cluster) -> N
 
 def test_master_worker_a_worker_commits_the_write_of_a_task(cluster: Cluster, tmp_path: Path) -> None:
     kvctl(cluster, "task", "submit", "--queue=count", "count", "[7]").ok()
-    arguments, log = (
-        ["tests.e2e.tasks.counting_app:app", f"--endpoints={','.join(cluster.endpoints)}"],
-        tmp_path / "log",
-    )
+    arguments = ["tests.e2e.tasks.counting_app:app", f"--endpoints={','.join(cluster.endpoints)}"]
+    log = tmp_path / "log"
     worker = bear("kvstore worker", arguments, environment(), log, log)
     try:
         found = wait_for(

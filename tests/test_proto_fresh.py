@@ -18,7 +18,8 @@ def generated(root: Path) -> dict[str, str]:
 @pytest.mark.slow
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     subprocess.run([sys.executable, str(ROOT / "proto" / "generate.py"), str(tmp_path)], check=True, timeout=100)
-    made, checked_in = generated(tmp_path), generated(ROOT)
+    made = generated(tmp_path)
+    checked_in = generated(ROOT)
     assert len(made) > 10
     assert sorted(made) == sorted(checked_in), "files come or go: run `make proto`"
     stale = [name for name, text in made.items() if checked_in[name] != text]

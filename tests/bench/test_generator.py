@@ -39,6 +39,7 @@ async def ask(connection: Connection, path: str, message: bytes) -> tuple[int, b
     return await answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dial", [h2.dial, channel.dial], ids=["h2", "nghttp2"])
 class TestUnary:
     async def test_responses_are_matched_to_their_calls(self, url: str, dial: Dial) -> None:
@@ -51,7 +52,8 @@ class TestUnary:
     async def test_status_code_is_parsed_whatever_the_status_message(
         self, url: str, dial: Dial, member: FakeMember, details: str
     ) -> None:
-        member.fail_each, member.details = 1, details
+        member.fail_each = 1
+        member.details = details
         connection = await dial(url, None)
         assert (await ask(connection, PUT, b""))[0] == grpc.StatusCode.UNAVAILABLE.value[0]
         assert (await ask(connection, "/test/Nothing", b""))[0] == grpc.StatusCode.UNIMPLEMENTED.value[0]
@@ -60,7 +62,8 @@ class TestUnary:
 
     async def test_malformed_header_fails_the_call(self, url: str, dial: Dial, member: FakeMember) -> None:
         """HTTP/2 forbids a trailing space in a header value, and gRPC does not percent-encode that space."""
-        member.fail_each, member.details = 1, "the end "
+        member.fail_each = 1
+        member.details = "the end "
         connection = await dial(url, None)
         assert (await ask(connection, PUT, b""))[0] == h2.STATUS_UNKNOWN
         await connection.close()
@@ -116,7 +119,9 @@ async def test_minimal_h2_client_rejects_requests_that_exceed_a_frame_or_the_win
 
 async def test_stream_larger_than_the_flow_control_window_arrives_complete(url: str) -> None:
     opened = await channel.dial(url)
-    count, got, ended = 40, Counter[bytes](), asyncio.get_running_loop().create_future()
+    count = 40
+    got = Counter[bytes]()
+    ended = asyncio.get_running_loop().create_future()
     stream = opened.stream("/test/Flood", lambda message: got.update([message[:4] + message[-4:]]), ended.set_result)
     stream.send(str(count).encode(), last=True)
     assert await ended == 0
@@ -127,7 +132,8 @@ async def test_stream_larger_than_the_flow_control_window_arrives_complete(url: 
 async def test_bidirectional_stream_keeps_order_and_cancelled_stream_delivers_nothing(url: str) -> None:
     opened = await channel.dial(url)
     got: list[bytes] = []
-    arrived, ended = asyncio.Event(), asyncio.get_running_loop().create_future()
+    arrived = asyncio.Event()
+    ended = asyncio.get_running_loop().create_future()
 
     def received(message: bytes) -> None:
         got.append(message)

@@ -26,7 +26,9 @@ def test_consecutive_puts_have_different_values() -> None:
 
 def test_gets_read_only_keys_that_were_put() -> None:
     keys = Keys()
-    put, get, serializable = keys.put(), keys.get(), keys.get(serializable=True)
+    put = keys.put()
+    get = keys.get()
+    serializable = keys.get(serializable=True)
     written = {pb.PutRequest.FromString(put.message()).key for _ in range(5000)}
     for operation, flag in ((get, False), (serializable, True)):
         requests = [pb.RangeRequest.FromString(operation.message()) for _ in range(1000)]
@@ -96,7 +98,9 @@ def test_after_returns_the_range_end_of_a_prefix() -> None:
 
 
 def test_soak_mixes_valid_puts_txns_and_reads() -> None:
-    pick, kinds, reads = mixed(), set(), set()
+    pick = mixed()
+    kinds = set()
+    reads = set()
     for _ in range(300):
         operation = pick()
         message = operation.message()

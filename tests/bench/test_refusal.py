@@ -77,6 +77,7 @@ async def played(rounds: int = 1, rows: str = "put-50", builds: str = "plain", *
     return kept
 
 
+@pytest.mark.slow
 async def test_systems_take_turns_row_by_row_in_an_order_that_alternates(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember(), "compiled": OSError("not built")})
     results = await played(2, "put-1,put-50", "plain compiled")
@@ -84,6 +85,7 @@ async def test_systems_take_turns_row_by_row_in_an_order_that_alternates(monkeyp
     assert [one["system"] for one in results if "refused" in one] == ["compiled"] * 4
 
 
+@pytest.mark.slow
 async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -98,6 +100,7 @@ async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
     assert [one["round"] for one in await played(3, done={("put-50", 0)})] == [1, 1, 2, 2]
 
 
+@pytest.mark.slow
 async def test_refused_round_is_recorded_and_the_run_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
     results = await played(2)

@@ -20,7 +20,8 @@ SERVICES = "10.96.0.0/24"
 @contextmanager
 def control_plane(folder: Path, certificates: Certificates) -> Iterator[Api]:
     """Start the control plane, and point KUBECONFIG to it."""
-    admin, server = certificates.authority.sign("admin", organization="system:masters"), certificates.server
+    admin = certificates.authority.sign("admin", organization="system:masters")
+    server = certificates.server
     cluster = {"server": f"https://127.0.0.1:{PORT}", "certificate-authority": str(certificates.ca)}
     config = {
         "apiVersion": "v1",

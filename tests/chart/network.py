@@ -41,7 +41,8 @@ class Network:
     def attach(self) -> tuple[str, str]:
         """Create a pod's network namespace. Returns its name and its address, which is never used again."""
         number = next(self._numbers)
-        name, address = f"pod{number}", f"10.244.0.{number}"
+        name = f"pod{number}"
+        address = f"10.244.0.{number}"
         ip(f"netns add {name}", f"link add name {name} master pods up type veth peer name eth0 netns {name}")
         inside = ("link set lo up", f"address add {address}/24 dev eth0", "link set eth0 up")
         ip(*(f"-n {name} {command}" for command in (*inside, f"route add default via {GATEWAY}")))
@@ -52,9 +53,11 @@ class Network:
 
     def update(self, services: list[Any], slices: list[Any]) -> None:
         """Update DNS and the proxy from the Services and their EndpointSlices."""
-        names, backends = {}, {}
+        names = {}
+        backends = {}
         for service in services:
-            name, address = service["metadata"]["name"], service["spec"]["clusterIP"]
+            name = service["metadata"]["name"]
+            address = service["spec"]["clusterIP"]
             domain = f"{name}.{service['metadata']['namespace']}.svc."
             ready = [
                 (endpoint, {port["name"]: port["port"] for port in one["ports"]})
@@ -73,7 +76,8 @@ class Network:
             ip(f"address replace {front[0]}/32 dev pods")
             background(self._accept, socket.create_server(front))
             self._proxied.add(front)
-        self._names, self._backends = names, backends
+        self._names = names
+        self._backends = backends
 
     def _resolve(self, server: socket.socket) -> None:
         while True:

@@ -64,7 +64,8 @@ class Nodes:
 
     def _provision(self, claim: Any) -> None:
         """Create a volume of the requested size, once the scheduler has chosen a node for the claim's first pod."""
-        metadata, spec = claim["metadata"], claim["spec"]
+        metadata = claim["metadata"]
+        spec = claim["spec"]
         node = metadata.get("annotations", {}).get("volume.kubernetes.io/selected-node")
         folder = self._folder / "volumes" / f"pvc-{metadata['uid']}"
         if node is None or folder.exists():

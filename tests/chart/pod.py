@@ -47,7 +47,8 @@ class Pod:
         self.is_deleted = False
         self._api = api
         self._network = network
-        self._metadata, self._spec = pod["metadata"], pod["spec"]
+        self._metadata = pod["metadata"]
+        self._spec = pod["spec"]
         self._path = f"{DEFAULT}/pods/{self._metadata['name']}"
         self._folder = folder
         self.log = folder / "logs" / f"{self._metadata['name']}.{self._metadata['uid'][:8]}.log"
@@ -96,7 +97,8 @@ class Pod:
             for kind in ("startup", "liveness", "readiness")
             if f"{kind}Probe" in container
         }
-        due, failures = dict.fromkeys(probes, 0.0), dict.fromkeys(probes, 0)
+        due = dict.fromkeys(probes, 0.0)
+        failures = dict.fromkeys(probes, 0)
         is_ready = "readiness" not in probes
         self._report("Running", container, running, is_ready)
         is_alive = True
@@ -162,7 +164,8 @@ class Pod:
     def _variables(self, container: Any) -> dict[str, str]:
         found = dict(IMAGE_VARIABLES)
         for service in read(self._api, f"{DEFAULT}/services")["items"] if self._spec["enableServiceLinks"] else ():
-            prefix, spec = service["metadata"]["name"].upper().replace("-", "_"), service["spec"]
+            prefix = service["metadata"]["name"].upper().replace("-", "_")
+            spec = service["spec"]
             if spec["clusterIP"] != "None":
                 found[f"{prefix}_SERVICE_HOST"] = spec["clusterIP"]
                 found[f"{prefix}_PORT"] = f"tcp://{spec['clusterIP']}:{spec['ports'][0]['port']}"

@@ -69,7 +69,10 @@ class Writer:
     def check(self) -> str:
         lost = self.missing() - self.expected_lost
         assert not lost, f"{len(lost)} acknowledged writes are lost, from {min(lost)} on"
-        failed, longest, self._failed, self._longest = self._failed, self._longest, 0, 0.0
+        failed = self._failed
+        longest = self._longest
+        self._failed = 0
+        self._longest = 0.0
         losses = "no others lost" if self.expected_lost else "none lost"
         return f"{len(self.acknowledged)} writes so far, {losses}, {failed} failed, longest pause {longest:.1f} s"
 

@@ -48,7 +48,8 @@ def check_exit(code, errors):
 class EntryPoint(ExitStack):
     def __init__(self, site, folder):
         super().__init__()
-        self.site, self.folder = site, folder
+        self.site = site
+        self.folder = folder
 
     def write(self, operation, key, argument, **options):
         """Perform `operation` ("put" or "increment") as the client method of that name does.
@@ -277,7 +278,8 @@ class Import(EntryPoint):
 
 class Mirror(Import):
     def copy(self, key):
-        root, flags = self.site.root, (f"--prefix=source/{key}", f"--dest-prefix={key}")
+        root = self.site.root
+        flags = (f"--prefix=source/{key}", f"--dest-prefix={key}")
         wanted = root.get(f"source/{key}").value
         command = self.site.command("make-mirror", self.site.url, *flags)
         with subprocess.Popen(command, env=clean_environment(), stderr=subprocess.PIPE, text=True) as mirror:
@@ -293,7 +295,8 @@ class Backup(Blocking):
     save = ("backup", "create")
 
     def cross(self):
-        cluster, file = Cluster(1, self.folder), str(self.folder / "backup")
+        cluster = Cluster(1, self.folder)
+        file = str(self.folder / "backup")
         self.site.kvctl(*self.save, file, user="root")
         flags = [one for one in cluster.members[0].arguments if one.startswith(("--name", "--data-dir", "--initial"))]
         self.site.kvctl("snapshot", "restore", f"--from={file}", *flags)

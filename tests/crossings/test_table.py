@@ -106,7 +106,8 @@ def count(key):
 
 def workflow(entry, key):
     """The entry point starts a run, and wakes it with a signal."""
-    app, id_ = App(**ANN), f"run{next(numbers)}"
+    app = App(**ANN)
+    id_ = f"run{next(numbers)}"
 
     @app.workflow(name="order", queue=id_)
     async def order():
@@ -124,7 +125,9 @@ def workflow(entry, key):
 
 def workflow_resume(entry, key):
     """The entry point shows the journal of a failed run, and resumes the run from its failed step."""
-    app, id_, errors_left = App(**ANN), f"run{next(numbers)}", [NonRetryable("closed")]
+    app = App(**ANN)
+    id_ = f"run{next(numbers)}"
+    errors_left = [NonRetryable("closed")]
 
     def ship():
         if errors_left:

@@ -79,7 +79,8 @@ class WebUi:
         browser.fill("[name=value]", value)
 
     def _submit(self, form: str) -> None:
-        browser, problem = self.browser, f"{form} .problem"
+        browser = self.browser
+        problem = f"{form} .problem"
         before = browser.text(problem)
         browser.click(f"{form} .primary")
         wait_for(lambda: not browser.text(form) or browser.text(problem) != before, "a response", LOAD_SECONDS)

@@ -53,10 +53,12 @@ def page_blocks() -> dict[str, str]:
     """Return all runnable code blocks, keyed by names such as "deploy#3-start:2" (the second block of that section)."""
     found: dict[str, str] = {}
     for page in sorted(PAGES.glob("*.md")):
-        section, number = "", 0
+        section = ""
+        number = 0
         for heading, language, text in re.findall(r"(?ms)^#+ ([^\n]*)$|^```(\w*)\n(.*?)^```$", page.read_text()):
             if heading:
-                section, number = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-"), 0
+                section = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+                number = 0
             elif language in ("sh", "console", "python", "ini"):
                 number += 1
                 found[f"{page.stem}#{section}" + (f":{number}" if number > 1 else "")] = _as_shell(language, text)

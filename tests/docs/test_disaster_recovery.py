@@ -69,7 +69,8 @@ def test_cluster_is_restored_from_s3_after_losing_all_disks_and_restarting_empty
         site.run("m1", f"for n in $(seq {EMPTY_SECONDS}); do kvctl put stray $n; sleep 1.0; done")
 
         site.paste(ALL, f"{PAGE}restore-to-a-point-in-time")
-        block, machine = page_blocks()[f"{PAGE}restore-to-a-point-in-time:2"], site.all["m1"]
+        block = page_blocks()[f"{PAGE}restore-to-a-point-in-time:2"]
+        machine = site.all["m1"]
         said = machine.run(f"{{\n{block}}} || echo exit code $?")
         print(said)
         assert "exit code 1" in said

@@ -23,7 +23,8 @@ def test_a_passage_that_is_missing_from_the_page_is_an_error() -> None:
 
 
 def test_every_variable_length_field_in_the_log_has_a_documented_limit() -> None:
-    messages, fields = [Request.DESCRIPTOR, MemberChange.DESCRIPTOR], set()
+    messages = [Request.DESCRIPTOR, MemberChange.DESCRIPTOR]
+    fields = set()
     for message in messages:
         for field in message.fields:
             if field.is_repeated or field.type in (field.TYPE_STRING, field.TYPE_BYTES):

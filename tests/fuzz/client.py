@@ -11,7 +11,8 @@ from tests.fuzz.target import Target
 # These RPCs block, waiting for events or other clients. The fuzzer cancels them quickly, and that must leak nothing.
 WAITING = {"Watch", "LeaseKeepAlive", "Lock", "Campaign", "Observe", "Follow"}
 LEFT_OUT = {"AuthEnable", "MoveLeader", "Defragment"}  # AuthEnable would lock the fuzzer out; the others are only slow
-WAIT_SECONDS, HANG_SECONDS = 0.02, 30.0
+WAIT_SECONDS = 0.02
+HANG_SECONDS = 30.0
 TYPED = (
     *("etcdserver: ", "auth: ", "election: ", "mutex: ", '"leader" field', "grpc: ", "unknown ", "rpc error: "),
     *("lease", "malformed", "bcrypt: "),
@@ -66,7 +67,8 @@ class ClientPort:
 
 
 def _check(name: str, error: grpc.RpcError) -> None:
-    code, text = error.code(), error.details() or ""
+    code = error.code()
+    text = error.details() or ""
     if code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
         assert name in WAITING, f"{name} hangs"
         return

@@ -68,7 +68,8 @@ def connection(draw: st.DrawFn, paths: list[str], bodies: st.SearchStrategy[byte
 @st.composite
 def _one(draw: st.DrawFn, streams: st.SearchStrategy[int], paths: list[str], bodies: st.SearchStrategy[bytes]) -> bytes:
     what = draw(st.sampled_from([HEADERS] * 6 + [DATA] * 5 + list(range(12))))
-    stream, flags = draw(streams), draw(st.sampled_from([0, 1, 4, 4, 5, 5, 8, 0x20, 0xFF]))
+    stream = draw(streams)
+    flags = draw(st.sampled_from([0, 1, 4, 4, 5, 5, 8, 0x20, 0xFF]))
     if what == HEADERS:
         return frame(what, flags, stream, draw(headers(paths)))
     if what == DATA:

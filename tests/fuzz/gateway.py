@@ -15,7 +15,8 @@ from tests.fuzz.target import Target
 # client.py explains which RPCs are left out. Calls of the blocking RPCs are cancelled quickly.
 LEFT_OUT = {"AuthEnable", "MoveLeader", "Defragment", "MemberAdd"}
 WAITING = {"Watch", "LeaseKeepAlive", "Lock", "Campaign", "Observe", "Follow", "Snapshot"}
-WAIT_SECONDS, HANG_SECONDS = 0.02, 30.0
+WAIT_SECONDS = 0.02
+HANG_SECONDS = 30.0
 BYTES_MAX = 1 << 20
 
 

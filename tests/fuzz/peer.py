@@ -63,7 +63,8 @@ class PeerPort:
         other = next(one for one in self._target.cluster.members if one is not member)
         status = member.status()
         assert status is not None
-        cluster_id, to = status.header.cluster_id, status.header.member_id
+        cluster_id = status.header.cluster_id
+        to = status.header.member_id
         joining = metadata_of(PeerIdentity(cluster_id, 0, 0), to)
         stub = peer_pb2_grpc.LeaderStub(self._channel)
         view = stub.Members(pb_leader.MembersRequest(), metadata=joining, timeout=WAIT_SECONDS)
@@ -92,7 +93,8 @@ class PeerPort:
 
 
 def _check(path: str, error: Any) -> None:
-    code, text = error.code(), error.details() or ""
+    code = error.code()
+    text = error.details() or ""
     assert code != grpc.StatusCode.DEADLINE_EXCEEDED, f"{path} hangs"
     assert code != grpc.StatusCode.UNKNOWN, f"{path}: {text}"
     assert "internal error" not in text, f"{path}: {text}"

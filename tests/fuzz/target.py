@@ -86,7 +86,9 @@ def fuzz(
 
     A finding is shrunk by Hypothesis and raised.
     """
-    end, executions, number = time.monotonic() + seconds, 0, first
+    end = time.monotonic() + seconds
+    executions = 0
+    number = first
     while time.monotonic() < end:
         executions += send_batch(target, inputs, send, number)
         number += 1

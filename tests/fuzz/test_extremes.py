@@ -4,6 +4,7 @@ import os
 from random import Random
 
 import grpc
+import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from kvstore.embedded import Member
@@ -60,8 +61,10 @@ def held(channel):
     return [attempt for one in answers for attempt in tasks_pb2.TaskWorkResponse.FromString(one).attempts]
 
 
+@pytest.mark.slow
 def test_extreme_requests_cause_no_crash_or_internal_error():
-    rng, accepted = Random(int(os.environ.get("SEED", "1"))), 0
+    rng = Random(int(os.environ.get("SEED", "1")))
+    accepted = 0
     with Member() as member, grpc.insecure_channel(member.address) as channel:
         for number in range(REQUESTS):
             if number % 100 == 0:

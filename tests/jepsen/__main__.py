@@ -21,7 +21,8 @@ from tests.jepsen.probe import describe, probe
 from tests.jepsen.run import SERVERS, HarnessError, Options, Run, too_small
 from tests.jepsen.workloads import WORKLOADS
 
-HARNESS_FAILED, CANNOT = 2, 3
+HARNESS_FAILED = 2
+CANNOT = 3
 ALIASES = {"upkeep": "maintenance"}  # former names of faults
 
 

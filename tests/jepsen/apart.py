@@ -39,7 +39,8 @@ def run(out: Path, seconds: float, stop: threading.Event | None = None, **flags:
     with (out / "verdicts.txt").open("w") as said:
         # Use a new session. Otherwise Ctrl-C would signal the run twice, and the second signal would abort its cleanup.
         process = subprocess.Popen(command, stdout=said, stderr=said, cwd=ROOT, start_new_session=True)
-        stop, deadline = stop or threading.Event(), time.monotonic() + seconds + CHECK_SECONDS
+        stop = stop or threading.Event()
+        deadline = time.monotonic() + seconds + CHECK_SECONDS
         try:
             while (code := process.poll()) is None:
                 if stop.wait(POLL_SECONDS):
@@ -80,7 +81,8 @@ def replace(path: Path, text: str) -> None:
 
 def write_table(name: str, table: str) -> None:
     """Replace the table between the manual's two marker comments for `name`."""
-    begin, end = f"<!-- {name}: made by `make jepsen-{name}` -->", f"<!-- end of {name} -->"
+    begin = f"<!-- {name}: made by `make jepsen-{name}` -->"
+    end = f"<!-- end of {name} -->"
     before, found, rest = DOCUMENT.read_text().partition(begin)
     assert found, f"{DOCUMENT.name} has no place for {name}"
     replace(DOCUMENT, f"{before}{begin}\n\n{table}\n\n{end}{rest.partition(end)[2]}")

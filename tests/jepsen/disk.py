@@ -28,7 +28,8 @@ SYNC_RANGE = 7  # flags of sync_file_range(2): wait before, write, wait after
 TORN = 0.5  # the share of unsynced pages that are flushed before a power cut
 TAIL_BYTES = 512 << 10
 HANG_SECONDS = 0.3
-OLD, NEW = b"synced", b"unsync"
+OLD = b"synced"
+NEW = b"unsync"
 
 
 class Disk:
@@ -63,7 +64,8 @@ class Disk:
         """Mount the disk again after `shut_down`. It has only the data that had reached the image file."""
         self.unmount()
         # Copy the image, because a mount namespace created meanwhile may still hold the old, shut-down file system.
-        dead, self._life = self.image, self._life + 1
+        dead = self.image
+        self._life = self._life + 1
         self.image = dead.with_name(f"{dead.name.partition('.')[0]}.{self._life}.img")
         run("cp", "--sparse=always", str(dead), str(self.image))
         dead.unlink()

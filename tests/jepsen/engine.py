@@ -20,7 +20,9 @@ import time
 
 from tests.jepsen.guard import ROOT, Guarded
 
-BASE, BUILDER, IMAGE = "python:3.11-slim", "python:3.11", "kvstore:jepsen"
+BASE = "python:3.11-slim"
+BUILDER = "python:3.11"
+IMAGE = "kvstore:jepsen"
 STATE = ROOT / "build" / "docker"
 WHEELS = ROOT / "build" / "wheels"
 START_SECONDS = 60.0

@@ -42,7 +42,9 @@ FOLDER = ROOT / "build" / "jepsen" / "matrix"
 TURNS = 2  # the minimum injections of each fault per run; it does not apply to runs with all faults
 AROUND_SECONDS = 55.0  # the assumed overhead per run, until some runs are recorded
 LOST_MAX = 5  # give up after this many harness failures in a row
-HARNESS_FAILED, CANNOT, STOPPED = 2, 3, 130
+HARNESS_FAILED = 2
+CANNOT = 3
+STOPPED = 130
 LOST = f"harness: {FAIL}"  # stands for the verdicts of a run that left no report
 # These verdicts mean that a run ended before its history was checked, or that the history was too short to prove much.
 INCONCLUSIVE = (LOST, f"recovery: {FAIL}", f"operations: {FAIL}")

@@ -15,7 +15,9 @@ from tests.support.cluster import Cluster, Member
 
 EVERY_SECONDS = 0.2
 ANSWER_SECONDS = 0.5
-SILENT, FOLLOWER, LEADER = "silent", "follower", "leader"
+SILENT = "silent"
+FOLLOWER = "follower"
+LEADER = "leader"
 
 
 @dataclass

@@ -30,12 +30,21 @@ from tests.jepsen.network import Network, Pair, run
 NETLINK_NETFILTER = 12
 QUEUE = 21_018  # the queue's number; each namespace has its own queue
 SUBSYSTEM = 3 << 8  # NFNL_SUBSYS_QUEUE
-PACKET, VERDICT, CONFIG = SUBSYSTEM | 0, SUBSYSTEM | 1, SUBSYSTEM | 2
-REQUEST, ACKNOWLEDGE = 1, 4
-BIND, COPY_PACKET = 1, 2
-CONFIG_COMMAND, CONFIG_PARAMETERS, CONFIG_LENGTH = 1, 2, 3
-PACKET_HEADER, VERDICT_HEADER, PAYLOAD = 1, 2, 10
-DROP, ACCEPT = 0, 1
+PACKET = SUBSYSTEM | 0
+VERDICT = SUBSYSTEM | 1
+CONFIG = SUBSYSTEM | 2
+REQUEST = 1
+ACKNOWLEDGE = 4
+BIND = 1
+COPY_PACKET = 2
+CONFIG_COMMAND = 1
+CONFIG_PARAMETERS = 2
+CONFIG_LENGTH = 3
+PACKET_HEADER = 1
+VERDICT_HEADER = 2
+PAYLOAD = 10
+DROP = 0
+ACCEPT = 1
 PACKETS_MAX = 20_000  # queued packets per namespace; the kernel drops any more
 BYTES_MAX = 65_535
 BACKLOG_SECONDS = 2.0  # a rate-limited link drops packets that would wait longer, as a router does
@@ -133,7 +142,8 @@ class Links:
 
     def _due(self, pair: Pair, size: int, now: float) -> float | None:
         """Return the time at which to release a packet, or None to drop it."""
-        link, state = self._links[pair], self._states[pair]
+        link = self._links[pair]
+        state = self._states[pair]
         start = max(now, state.free)
         if start - now > BACKLOG_SECONDS:
             return None

@@ -14,14 +14,19 @@ from typing import Any
 from tests.jepsen.record import NEVER, Call
 from tests.jepsen.report import by_class, operations, quantiles
 
-WIDTH, LEFT, RIGHT = 1200, 110, 20
+WIDTH = 1200
+LEFT = 110
+RIGHT = 20
 LANE = 18
 BINS = 160  # time buckets per plot
 SHOWN = 4  # violations shown per verdict
 GAP_SECONDS = 1.0  # a longer time without an acknowledged write is highlighted
 UNKNOWN_MAX = 1500  # at most this many operations with an unknown outcome are drawn
 
-OK, FAILED, INFO, QUIET = "#2e7d32", "#c98a00", "#c62828", "#e4e7ea"
+OK = "#2e7d32"
+FAILED = "#c98a00"
+INFO = "#c62828"
+QUIET = "#e4e7ea"
 TERMS = ("#1565c0", "#6a1b9a", "#00838f", "#ad1457", "#4e6b12", "#b75a00")
 FAULT = "#455a64"
 

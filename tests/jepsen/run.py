@@ -214,7 +214,8 @@ class Run:
 
     def _why_not(self, name: str) -> str:
         """Return why this run's options rule out the fault, or an empty string if they allow it."""
-        fault, options = NEMESES[name], self.options
+        fault = NEMESES[name]
+        options = self.options
         if options.server != SERVERS[0] and (fault.ours or not fault.layer):
             return "only for members of kvstore"
         if OLDER and options.workload in NEWER_THAN_ETCD and "older build" in fault.needs:

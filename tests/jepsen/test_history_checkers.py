@@ -10,8 +10,10 @@ from tests.support.consistency import checkers
 from tests.support.consistency.checkers import Truth, Undecided, check_linearizable, check_revisions, check_watches
 from tests.support.consistency.history import History, KeyState, Operation, Outcome, WatchResponse, WatchSession
 
-K, OTHER = b"chaos/k", b"chaos/other"
-LOW, HIGH = b"chaos/", b"chaos0"
+K = b"chaos/k"
+OTHER = b"chaos/other"
+LOW = b"chaos/"
+HIGH = b"chaos0"
 
 
 def event(key: bytes, value: bytes | None, revision: int, created: int = 0, version: int = 1) -> kv_pb2.Event:
@@ -25,7 +27,10 @@ def event(key: bytes, value: bytes | None, revision: int, created: int = 0, vers
 
 # Revision 2 puts a, revision 3 puts b, revision 4 deletes the key, and revision 5 puts two keys.
 EVENTS = [event(K, b"a", 2), event(K, b"b", 3, 2, 2), event(K, None, 4), event(K, b"c", 5), event(OTHER, b"d", 5)]
-A, B, C, D = KeyState(b"a", 2, 2, 1), KeyState(b"b", 2, 3, 2), KeyState(b"c", 5, 5, 1), KeyState(b"d", 5, 5, 1)
+A = KeyState(b"a", 2, 2, 1)
+B = KeyState(b"b", 2, 3, 2)
+C = KeyState(b"c", 5, 5, 1)
+D = KeyState(b"d", 5, 5, 1)
 
 
 def done(kind: str, invoked: float, returned: float, revision: int, **other: object) -> Operation:

@@ -42,7 +42,8 @@ def test_recorded_run_counts_only_for_its_size_backend_and_build(monkeypatch: py
     jobs = [Job("register", "x,y", 1, 90.0, 5), Job("set", "y,z", 2, 90.0, 5), Job("register", "x,y", 1, 90.0, 3)]
     monkeypatch.setattr(matrix, "commit", lambda: "now")
     monkeypatch.setattr(matrix, "load", lambda: {"before": [cell(jobs[1])], "now": [cell(jobs[0])]})
-    same, other = Matrix(jobs, "docker", "compiled"), Matrix(jobs, "docker", "plain")
+    same = Matrix(jobs, "docker", "compiled")
+    other = Matrix(jobs, "docker", "plain")
     assert (same.left, same.flags(jobs[1])["tested"]) == (jobs[1:], "x,y")
     assert (same.flags(jobs[2])["members"], same.flags(jobs[2])["tested"]) == (3, "")
     assert (other.left, other.flags(jobs[1])["tested"]) == (jobs, "")

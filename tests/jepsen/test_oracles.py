@@ -144,7 +144,8 @@ def test_lease_checker_requires_all_keys_to_be_deleted_in_one_revision() -> None
 # Watches. The true history, by revision: 2 puts k=1, 3 puts k=2, 4 deletes k, and 5 puts l=3.
 
 EVENTS = [event(2, "k", "1", 2, 1), event(3, "k", "2", 2, 2), event(4, "k"), event(5, "l", "3", 5, 1)]
-K, Z = b"k", b"z"
+K = b"k"
+Z = b"z"
 
 
 def response(revision: int, *events: kv_pb2.Event, **more: Any) -> rpc_pb2.WatchResponse:
@@ -202,7 +203,8 @@ def test_watch_checker_detects_events_that_differ_from_the_history(
     request = rpc_pb2.WatchCreateRequest(**{"key": K, "range_end": Z, "start_revision": 2} | more)
     lines = [{"type": "invoke", "f": "watch", "key": "0", "value": request_of(request), "member": "m1"}]
     for one in (CREATED, *responses):
-        value, revision = response_of(one), one.header.revision
+        value = response_of(one)
+        revision = one.header.revision
         lines.append({"type": "info", "f": "watch", "key": "0", "value": value, "revision": revision})
     calls = [call("compact", "", compacted, 0, 1)] if compacted else []
     assert_complaint(check_watch(lines, calls, Truth(EVENTS)), why)

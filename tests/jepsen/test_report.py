@@ -70,7 +70,8 @@ class Balanced(HTMLParser):
 def test_only_acknowledged_writes_end_an_outage() -> None:
     def done(f: str, at: float, asked: Any = None) -> Call:
         call = write(at)
-        call.f, call.asked = f, asked
+        call.f = f
+        call.asked = asked
         return call
 
     found = [write(0.5), done("stale", 1.0), done("unlock", 1.1), done("txn", 2.0, [["r", "key", None]])]
@@ -95,7 +96,8 @@ def test_availability_limit_depends_on_the_kind_of_fault() -> None:
 
 def test_report_page_lists_failures_first_and_escapes_html() -> None:
     unknown = write(2.0, error="UNAVAILABLE: <script>alert(1)</script>")
-    unknown.type, unknown.returned = "info", 2**62
+    unknown.type = "info"
+    unknown.returned = 2**62
     report = {
         "command": "make jepsen SEED=7",
         "date": "2026-01-01",

@@ -26,7 +26,8 @@ SLICES = {
 
 # The random test's total seconds under faults. Below it are the seconds and the number of faults for each workload.
 CI_SECONDS = float(os.environ.get("JEPSEN_SECONDS", "20"))
-WORKLOAD_SECONDS, CI_FAULTS = 30.0, 3
+WORKLOAD_SECONDS = 30.0
+CI_FAULTS = 3
 
 
 @pytest.mark.slow

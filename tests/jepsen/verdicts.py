@@ -32,7 +32,9 @@ from tests.support.consistency.agreement import check_log, check_members, check_
 from tests.support.consistency.checkers import Truth, Undecided, check_linearizable, check_revisions
 from tests.support.consistency.history import CALL_SECONDS, History
 
-PASS, FAIL, UNDECIDED = "pass", "FAIL", "UNDECIDED"
+PASS = "pass"
+FAIL = "FAIL"
+UNDECIDED = "UNDECIDED"
 SHOWN = 5
 COMPACTING = ("compact", "maintenance", "s-")  # name prefixes of the faults that may compact
 ELECTION_SECONDS = ServerConfig().election_timeout / 1000  # the default, which no run overrides
@@ -178,7 +180,8 @@ def _pruned(cluster: Cluster) -> list[str]:
     """Check that most of the history was pruned. Otherwise the run would not test retention."""
     stub = history_pb2_grpc.HistoryStub(cluster.members[0].channel)
     found = stub.Budget(history_pb2.HistoryBudgetRequest(), timeout=CALL_SECONDS)
-    first, last = found.first_revision, found.header.revision
+    first = found.first_revision
+    last = found.header.revision
     return [] if first > last // 2 else [f"the history begins at revision {first} of {last}"]
 
 

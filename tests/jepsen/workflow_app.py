@@ -107,7 +107,8 @@ def work(folder: Path, endpoints: list[str]) -> None:
 
 
 def add(name: str, failures: int = 0) -> int:
-    key, amount = f"{current().id}/{name}", random.randrange(1, 10**9)
+    key = f"{current().id}/{name}"
+    amount = random.randrange(1, 10**9)
     current().increment(PREFIX + key, amount)
     fails = current().number <= failures
     traces.execution(key, 0 if fails else amount)
@@ -149,7 +150,8 @@ async def run_child(is_endless: bool) -> Outcome:
 
 @app.workflow(name="async")
 async def run_async(number: int) -> Outcome:
-    shape, outcome = Shape.of(number), {"steps": {}, "signals": []}
+    shape = Shape.of(number)
+    outcome = {"steps": {}, "signals": []}
 
     async def steps(names: str, failures: int = 0) -> None:
         for name in names:
@@ -185,7 +187,8 @@ async def run_async(number: int) -> Outcome:
 
 @app.workflow(name="sync")
 def run_sync(number: int) -> Outcome:
-    shape, outcome = Shape.of(number), {"steps": {}, "signals": []}
+    shape = Shape.of(number)
+    outcome = {"steps": {}, "signals": []}
 
     def steps(names: str, failures: int = 0) -> None:
         for name in names:

@@ -86,7 +86,8 @@ def test_requester_pays_is_honoured(s3: FaultyS3, monkeypatch: pytest.MonkeyPatc
 def test_an_untrusted_certificate_is_named_and_a_ca_bundle_is_trusted(
     s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    authority, context = Authority(tmp_path, "ca"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority = Authority(tmp_path, "ca")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     pair = authority.sign("store")
     context.load_cert_chain(pair.cert, pair.key)
     monkeypatch.setattr(s3, "get_request", lambda: (context.wrap_socket(s3.socket.accept()[0], True), ""))
@@ -222,7 +223,8 @@ def test_large_upload_deadline_keeps_growing_even_if_small_requests_are_fast(mon
             raise drivers.TimedOut("too slow")
 
     monkeypatch.setattr(drivers.FolderDriver, "put", put)
-    folder, deadlines = Bucket("unused"), []
+    folder = Bucket("unused")
+    deadlines = []
     folder.link.window = bucket.WINDOW_BYTES[1]
     for _ in range(3):
         with pytest.raises(drivers.TimedOut):

@@ -84,7 +84,8 @@ def test_member_stops_when_the_program_exits(tmp_path: Path) -> None:
 
 def test_an_interrupted_start_leaves_nothing_running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    run, threads = Member._run, []
+    run = Member._run
+    threads = []
 
     def interrupt_and_run(member: Member) -> None:
         threads.append(threading.current_thread())

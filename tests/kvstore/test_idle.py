@@ -34,7 +34,8 @@ class Serving:
 
     def __init__(self, path: Path) -> None:
         self.client_port, peer_port = free_ports(2)
-        client, peer = f"http://127.0.0.1:{self.client_port}", f"http://127.0.0.1:{peer_port}"
+        client = f"http://127.0.0.1:{self.client_port}"
+        peer = f"http://127.0.0.1:{peer_port}"
         self._flags = {
             "data-dir": str(path / "data"),
             "listen-client-urls": client,
@@ -92,7 +93,8 @@ async def test_first_http_requests_load_the_gateway_and_succeed(tmp_path: Path) 
 async def test_connections_are_aborted_if_the_gateway_fails_to_import() -> None:
     ports: Any = Mock(handovers=AsyncMock(side_effect=ImportError("the installation was changed")))
     shared = Shared(ports)
-    first, later = Mock(), Mock()
+    first = Mock()
+    later = Mock()
     first.is_closing.return_value = False
     shared.take(first, b"GET /")
     await shared.stop(0)

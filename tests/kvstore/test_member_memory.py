@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-THREADS, BUFFERS_MIB = 6, 24
+THREADS = 6
+BUFFERS_MIB = 24
 PROGRAM = f"""
 from concurrent.futures import ThreadPoolExecutor
 import psutil

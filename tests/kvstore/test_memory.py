@@ -14,7 +14,8 @@ MIB = 1 << 20
 
 def test_full_budget_refuses_all_but_small_reservations() -> None:
     budget = ResponseBudget(16 * MIB)
-    first, second = Reservation(budget), Reservation(budget)
+    first = Reservation(budget)
+    second = Reservation(budget)
     first.add(16 * MIB)
     second.add(SMALL_BYTES)
     with pytest.raises(KvError) as refused:
@@ -28,7 +29,8 @@ def test_full_budget_refuses_all_but_small_reservations() -> None:
 
 
 def test_stale_backlogs_are_dropped_only_when_their_memory_is_needed() -> None:
-    now, dropped = [0.0], []
+    now = [0.0]
+    dropped = []
     budget = ResponseBudget(16 * MIB, lambda: now[0])
     for name in "ab":
         Backlog(budget, lambda name=name: dropped.append(name)).add(7 * MIB)

@@ -94,7 +94,8 @@ def test_tls_flags_become_server_and_channel_options() -> None:
         },
         {},
     )
-    peer, client = server_tls(config.peer_tls), server_tls(config.client_tls)
+    peer = server_tls(config.peer_tls)
+    client = server_tls(config.client_tls)
     assert peer is not None
     assert client is not None
     assert (peer.allowed.names, peer.allowed.hosts, peer.crl_file) == (("m1", "m2"), (), Path("r"))

@@ -89,7 +89,8 @@ def test_child_spans_end_with_their_request_even_if_apply_is_measured_late(monke
 @pytest.mark.slow
 def test_trace_continues_the_callers_span_through_each_stage_of_a_write(collector: Collector, tmp_path: Path) -> None:
     flags = ["--enable-distributed-tracing", f"--distributed-tracing-address=127.0.0.1:{collector.port}"]
-    sampled, unsampled = f"00-{TRACE}-{CALLER}-01", f"00-{TRACE}-{CALLER}-00"
+    sampled = f"00-{TRACE}-{CALLER}-01"
+    unsampled = f"00-{TRACE}-{CALLER}-00"
     with Cluster(1, tmp_path, flags=flags, environment={"OTEL_BSP_SCHEDULE_DELAY": "50"}) as cluster:
         kv = cluster.kv()
         kv.Put(pb.PutRequest(key=b"a"))

@@ -184,7 +184,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.slow
 def test_request_size_limits_match_etcds(cluster: Cluster) -> None:
     """Above 1.5 MiB the member rejects a request as too large. Above 2 MiB the gRPC layer rejects it."""
-    kv, limit = cluster.kv(), 1536 * 1024
+    kv = cluster.kv()
+    limit = 1536 * 1024
     assert kv.Put(pb.PutRequest(key=b"k", value=bytes(limit - 200))).header.revision
     for size, code, text in (
         (limit, grpc.StatusCode.INVALID_ARGUMENT, errors.REQUEST_TOO_LARGE.message),
@@ -204,7 +205,8 @@ def test_watch_responses_use_etcds_field_numbers_on_the_wire(cluster: Cluster) -
     with grpc.insecure_channel(cluster.members[0].target) as channel:
         revision = KVStub(channel).Put(pb.PutRequest(key=b"w", value=b"v")).header.revision
         create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"w", start_revision=revision))
-        synced, end = threading.Event(), threading.Event()
+        synced = threading.Event()
+        end = threading.Event()
 
         def requests() -> Iterator[bytes]:
             yield create.SerializeToString()
@@ -226,7 +228,8 @@ def test_watch_responses_use_etcds_field_numbers_on_the_wire(cluster: Cluster) -
 
 def fields_of(message: bytes) -> set[int]:
     """Return the field numbers in an encoded message."""
-    found, at = set(), 0
+    found = set()
+    at = 0
 
     def varint() -> int:
         nonlocal at

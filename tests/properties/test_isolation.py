@@ -18,6 +18,7 @@ def test_no_rpc_lets_a_user_read_or_write_beyond_their_permissions() -> None:
 
 
 def test_short_run_has_no_finding_and_the_same_trace_twice() -> None:
-    first, second = run(1, steps=80), run(1, steps=80)
+    first = run(1, steps=80)
+    second = run(1, steps=80)
     assert not first.finding, str(first)
     assert first.trace == second.trace

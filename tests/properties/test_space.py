@@ -188,6 +188,7 @@ class Load:
             await until(is_dropped)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(60), in_ci=2))
 async def test_the_three_rules_hold(seed, monkeypatch):
     monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)

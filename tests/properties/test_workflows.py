@@ -9,6 +9,7 @@ from tests.support.seed import simulated, tries_all
 PROGRAMS = 200 if tries_all() else 20  # for each seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", simulated("PROGRAMS_SEED", [2, 3], in_a_row=2))
 def test_program_behaves_as_with_plain_asyncio_and_repeats_nothing(seed):
     with quiet_engine():
@@ -25,18 +26,21 @@ def test_program_that_is_not_deterministic_stops_before_it_repeats_a_step():
         assert {check_careless(seed)[1] for seed in range(50)} == {"stopped", "unharmed"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", simulated("PROGRAMS_SEED", [2], in_a_row=1))
 def test_strict_program_behaves_as_with_plain_asyncio_also_when_it_is_cancelled(seed):
     with quiet_engine():
         assert sum([len(check(seed * PROGRAMS + at, strict=True)) for at in range(PROGRAMS)]) > PROGRAMS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [True, False])
 def test_run_keeps_its_past_or_stops_when_its_code_changes(strict):
     with quiet_engine():
         assert {"went on", "stopped"} <= {check_change(seed, strict=strict)[1] for seed in range(2 * PROGRAMS)}
 
 
+@pytest.mark.slow
 def test_switch_to_strict_mode_keeps_the_past_if_the_replay_command_says_ok():
     with quiet_engine():
         for seed in range(PROGRAMS):

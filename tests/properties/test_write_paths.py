@@ -31,7 +31,9 @@ USERS = {"ann": ("READWRITE", b"z"), "bob": ("READWRITE", b"c"), "reader": ("REA
 
 
 def operation(rng):
-    key, value, ttl = rng.choice(KEYS), rng.choice(["1", "1", "text"]), rng.choice([0.1, 0.5, 5])
+    key = rng.choice(KEYS)
+    value = rng.choice(["1", "1", "text"])
+    ttl = rng.choice([0.1, 0.5, 5])
     unchanged = [txn.mod_revision(key).equals(0)]
     return rng.choice(
         [
@@ -100,7 +102,8 @@ def some_identity(rng, revision):
 
 async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES / 3, has_users=False):
     """Apply a seed's random operations. Return the results, events, key-related rows and a hash of all rows."""
-    state, rng = State(path), Random(seed)
+    state = State(path)
+    rng = Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
     await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))
     tasks = [Task(id=str(number), queue="w", is_workflow="append" in carry.__name__) for number in range(3 * ENTRIES)]
@@ -130,7 +133,9 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
 
 async def check_shortcuts(tmp_path, monkeypatch, run_in):
     """Compare a run with shortcuts to one without. Returns its results, and the users whose requests took each."""
-    taken, try_request, try_runs = set(), shortcuts.try_request, shortcuts.try_runs
+    taken = set()
+    try_request = shortcuts.try_request
+    try_runs = shortcuts.try_runs
 
     def noting_request(group, tasks, request, answer):
         if result := try_request(group, tasks, request, answer):
@@ -150,6 +155,7 @@ async def check_shortcuts(tmp_path, monkeypatch, run_in):
     return fast[0], taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_users", [False, True])
 @pytest.mark.parametrize("level", range(schema.LEVEL_NEWEST + 1))
 @pytest.mark.parametrize("seed", SEEDS if tries_all() else [0])
@@ -172,6 +178,7 @@ async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monk
     assert not has_users or all(error in results for error in (PERMISSION_DENIED, AUTH_OLD_REVISION, USER_EMPTY))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_users", [False, True])
 @pytest.mark.parametrize("level", range(schema.LEVEL_WORKFLOWS, schema.LEVEL_NEWEST + 1))
 async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level, has_users):
@@ -179,7 +186,8 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
         """Half of the steps have no writes. Some of those are repeats, or come from a stale attempt."""
         if rng.random() < 0.5:
             return in_append(op, attempts)
-        attempt, entry = rng.choice(attempts[:5]), {"kind": JournalEntry.STEP, "key": str(rng.randrange(9))}
+        attempt = rng.choice(attempts[:5])
+        entry = {"kind": JournalEntry.STEP, "key": str(rng.randrange(9))}
         wanted = {"entry": entry, "is_status": rng.random() < 0.2, "received_signals": rng.randrange(2)}
         token = attempt.number + (rng.random() < 0.1)
         return TaskCommand(complete={"id": attempt.item, "token": token, "checkpoint": wanted})
@@ -193,6 +201,7 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
     assert ("task", "ann" * has_users) in taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_operation_has_the_same_effect_in_every_kind_of_request(tmp_path, seed):
     found = []

@@ -45,7 +45,9 @@ class Reader(SnapshotReader):
     """A MemorySnapshot that counts the bytes that were read."""
 
     def __init__(self, snapshot: MemorySnapshot) -> None:
-        self.index, self.term, self.files = snapshot.index, snapshot.term, snapshot.files
+        self.index = snapshot.index
+        self.term = snapshot.term
+        self.files = snapshot.files
         self.bytes_read = 0
         self.closed = False
         self._snapshot = snapshot

@@ -17,13 +17,15 @@ class World:
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         assert self.timer is None, "one timer is enough"
-        self.timer, self.seconds = callback, seconds
+        self.timer = callback
+        self.seconds = seconds
         return Mock(spec=asyncio.TimerHandle, cancel=lambda: None)
 
     def _wake(self) -> None:
         self.woken += 1
 
     def pass_time(self) -> None:
-        timer, self.timer = self.timer, None
+        timer = self.timer
+        self.timer = None
         assert timer is not None
         timer()

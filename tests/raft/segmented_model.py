@@ -96,7 +96,8 @@ class Model:
 
 def matches(storage: LogStorage, hard_state: HardState, state: State) -> bool:
     base_index, base_term = state.base
-    first, last = storage.first_index, storage.last_index
+    first = storage.first_index
+    last = storage.last_index
     if (hard_state.term, hard_state.vote, hard_state.commit) != (state.term, state.vote, state.commit):
         return False
     if last != state.last_index or first <= base_index:

@@ -89,7 +89,10 @@ def test_held_heartbeat_is_released_when_its_follower_forwards_a_request(world: 
 def test_follower_that_forwarded_requests_gets_the_commit_index_immediately(world: World) -> None:
     news = world.notifier
     news.forwarded(2, 7)
-    first, second, third, other = quiet(2), quiet(2, 6), quiet(2, 7), quiet(3)
+    first = quiet(2)
+    second = quiet(2, 6)
+    third = quiet(2, 7)
+    other = quiet(3)
     assert news.hold([first, other], 7) == [first]
     assert news.hold([second], 8) == [second]
     assert news.hold([third], 9) == []

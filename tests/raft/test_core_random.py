@@ -80,7 +80,9 @@ class World:
         self.recover()
 
     def act(self) -> None:
-        rng, cluster, percent = self.rng, self.cluster, self.percent
+        rng = self.rng
+        cluster = self.cluster
+        percent = self.percent
         nodes = list(cluster.members)
         node_id = nodes[rng.below(len(nodes))]
         member = cluster.members[node_id]
@@ -127,7 +129,8 @@ class World:
 
     def change(self, node_id: NodeId) -> None:
         """Add, promote, demote or remove members, often several at once. A removed member is never added again."""
-        rng, cluster = self.rng, self.cluster
+        rng = self.rng
+        cluster = self.cluster
         if cluster.members[node_id].raw is None:
             return
         configuration = cluster.node(node_id).configuration
@@ -146,7 +149,8 @@ class World:
             pass  # the change was refused, so nothing was appended
 
     def cut(self, nodes: list[NodeId]) -> None:
-        rng, cluster = self.rng, self.cluster
+        rng = self.rng
+        cluster = self.cluster
         if cluster.cut and rng.chance(60):
             cluster.heal()
         elif rng.chance(50):
@@ -156,7 +160,8 @@ class World:
 
     def strand(self, nodes: list[NodeId]) -> None:
         """Isolate the leader, with proposals that no quorum has, and make the other nodes time out."""
-        rng, cluster = self.rng, self.cluster
+        rng = self.rng
+        cluster = self.cluster
         leader = cluster.leader()
         if not leader:
             return
@@ -173,7 +178,9 @@ class World:
 
     def deliver(self) -> None:
         """Deliver a few messages. Some are overtaken by later ones, some are lost, some arrive twice."""
-        rng, cluster, percent = self.rng, self.cluster, self.percent
+        rng = self.rng
+        cluster = self.cluster
+        percent = self.percent
         for _ in range(rng.below(1 + self.busy)):
             if not cluster.network:
                 return
@@ -262,6 +269,7 @@ class World:
             assert cluster.members[node_id].reads[context] == commit_index
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", share(range(0, SEEDS, SEEDS_PER_TEST), TESTS, "CORE_SEED"))
 def test_random_histories_keep_every_invariant(first: int) -> None:
     answered = committed = changes = installed = 0

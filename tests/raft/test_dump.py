@@ -13,7 +13,8 @@ from raft.types import Configuration, Entry, HardState
 
 def scribble(storage: SegmentedStorage, rng: random.Random) -> None:
     """Perform one random operation on the log: a save, a compaction or a reset."""
-    first, last = storage.first_index, storage.last_index
+    first = storage.first_index
+    last = storage.last_index
     step = rng.random()
     term = storage.term_at(last) + (rng.random() < 0.2)
     if step < 0.8:
@@ -45,7 +46,8 @@ def test_read_log_returns_what_the_storage_loads(tmp_path: Path, seed: int) -> N
 
     loaded_storage = SegmentedStorage(tmp_path, segment_bytes=2000)
     loaded = loaded_storage.load()
-    first, last = loaded_storage.first_index, loaded_storage.last_index
+    first = loaded_storage.first_index
+    last = loaded_storage.last_index
     assert image.problems == []
     assert (image.first_index, image.last_index) == (first, last)
     assert (image.last_term, image.hard_state) == (loaded_storage.term_at(last), loaded.hard_state)

@@ -106,7 +106,8 @@ class Judge:
             self.watch(member)
 
     def watch(self, member: Member) -> None:
-        transport, disk = member.transport, member.storage
+        transport = member.transport
+        disk = member.storage
         assert isinstance(transport, RecordingTransport)
         assert isinstance(disk, Disk)
         transport.on_send = lambda message: self.message(disk, message)
@@ -227,7 +228,8 @@ async def test_follower_without_waiting_clients_saves_before_it_applies() -> Non
     async with Cluster(3, clock=True, hold=True, storage=Disk) as cluster:
         leader = await cluster.leader()
         await cluster.tick(count=3)
-        follower, status = cluster.followers()[0], leader.node.status()
+        follower = cluster.followers()[0]
+        status = leader.node.status()
         executor = cluster.executors[ident(follower)]
         for data, index in ((b"first", status.last_index + 1), (b"second", status.last_index + 2)):
             executor.holding = data == b"second"
@@ -447,6 +449,7 @@ async def disturb(cluster: Cluster, judge: Judge, rng: random.Random, number: in
     await turns(rng.randint(0, 20))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_durability_rules_hold_and_no_applied_entry_is_lost_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)

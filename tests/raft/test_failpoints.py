@@ -12,7 +12,8 @@ import pytest
 from raft import failpoints
 from raft.failpoints import FailpointError, InjectedError, arm, arm_all, disarm, fail, fail_async, listing
 
-POINT, OTHER = "walBeforeSync", "raftBeforeSave"
+POINT = "walBeforeSync"
+OTHER = "raftBeforeSave"
 
 
 @pytest.fixture(autouse=True)

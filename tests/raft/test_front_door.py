@@ -53,7 +53,8 @@ def test_exception_is_the_result_and_does_not_prevent_a_restart(raft_cluster):
 def test_member_that_catches_up_by_a_snapshot_gets_the_outcome_of_its_command(raft_cluster, amount):
     cluster = raft_cluster(Account, checkpoint_seconds=0.5)
     cluster.execute(A, 0)
-    follower, leader = follower_of(cluster), cluster.leader()
+    follower = follower_of(cluster)
+    leader = cluster.leader()
     cluster.read(follower, balance)
     cluster.partition([follower], one_way=True)
     call = cluster.loop.create_task(cluster.at(follower, cluster.members[follower].execute(amount, timeout=None)))
@@ -204,7 +205,8 @@ def test_member_that_has_begun_a_second_cluster_logs_an_error_when_the_first_rea
 
 def test_address_that_only_the_leader_fails_to_reach_is_named_at_every_member(raft_cluster):
     cluster = raft_cluster(Account)
-    leader, follower = cluster.leader(), follower_of(cluster)
+    leader = cluster.leader()
+    follower = follower_of(cluster)
     with pytest.raises(DeadlineExceeded, match=f"{D} is unreachable from {leader}: no route"):
         cluster.run(cluster.members[follower].add(D, timeout=3))
     cluster.start(D, join=follower)
@@ -240,7 +242,8 @@ def test_removal_that_a_new_leader_overwrites_does_not_stop_the_member(raft_clus
     cluster = raft_cluster(Account, seed=seed)
     cluster.execute(A, 1)
     cluster.sleep(2)
-    old, member = cluster.leader(), follower_of(cluster)
+    old = cluster.leader()
+    member = follower_of(cluster)
     cluster.loss = 1
     with pytest.raises(DeadlineExceeded):
         cluster.run(cluster.at(old, cluster.members[old].remove(member, timeout=0.3)))
@@ -353,7 +356,8 @@ def test_member_that_was_removed_while_down_stops_after_its_restart(raft_cluster
 
 
 def test_leadership_is_cancelled_on_a_partitioned_leader_and_moves_with_a_higher_term(raft_cluster):
-    cluster, events = raft_cluster(Account), []
+    cluster = raft_cluster(Account)
+    events = []
 
     async def lead(member):
         while True:
@@ -497,7 +501,8 @@ def test_digest_that_is_a_function_is_compared_and_does_not_hold_up_commands(raf
     cluster = raft_cluster(new, check=False, checkpoint_seconds=20)
     cluster.execute(B, 7)
     runtime = cluster.members[B]._life.machine._runtime
-    run_aside, resumed = runtime.run_aside, asyncio.Event()
+    run_aside = runtime.run_aside
+    resumed = asyncio.Event()
 
     async def slowly(function, *arguments):
         if not arguments:
@@ -514,7 +519,8 @@ def test_digest_that_is_a_function_is_compared_and_does_not_hold_up_commands(raf
 
 
 def test_stopping_a_member_interrupts_both_holding_and_awaiting_leadership(raft_cluster):
-    cluster, errors = raft_cluster(Account), {}
+    cluster = raft_cluster(Account)
+    errors = {}
 
     async def lead(member):
         try:

@@ -37,11 +37,13 @@ def test_every_increment_has_a_distinct_result_and_the_sum_is_exact(tmp_path, to
         wait_for(lambda: found.extend(one for one in numbers if ask(one, "leads")) or found, "a leader", 60)
         return found[0]
 
-    processes, injected = [start(number) for number in range(3)], Counter()
+    processes = [start(number) for number in range(3)]
+    injected = Counter()
     try:
         for fault in range(faults):
             wait_for(lambda: done() > total * fault // (faults + 2), "progress", 120)  # noqa: B023
-            leader, kind = leader_among(range(3)), ("kill", "pause")[fault % 2]
+            leader = leader_among(range(3))
+            kind = ("kill", "pause")[fault % 2]
             injected[kind] += done() < total
             processes[leader].send_signal(signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
             leader_among({0, 1, 2} - {leader})

@@ -25,7 +25,8 @@ def addresses(count):
 
 async def test_members_with_tls_serve_each_other_and_refuse_others(tmp_path):
     files = Certificates(tmp_path)
-    tls, foreign = Tls(files.server.cert, files.server.key, files.ca), Tls(files.other.cert, files.other.key, files.ca)
+    tls = Tls(files.server.cert, files.server.key, files.ca)
+    foreign = Tls(files.other.cert, files.other.key, files.ca)
     *peers, outsider = addresses(4)
     async with AsyncExitStack() as stack:
         members = [

@@ -53,7 +53,8 @@ async def test_learner_catches_up_is_promoted_and_counts_towards_the_quorum(clus
 async def test_removed_member_is_notified_and_the_others_continue(cluster: Cluster) -> None:
     leader = await cluster.settled()
     gone = cluster.followers()[0]
-    removed, stayed = told(gone.node), told(leader.node)
+    removed = told(gone.node)
+    stayed = told(leader.node)
     await leader.node.change_configuration(ConfigurationChange(removed=(ident(gone),)))
     await until(lambda: bool(removed))
     await cluster.stop(ident(gone))
@@ -112,7 +113,8 @@ async def test_listeners_are_notified_of_every_configuration_with_its_context(cl
         member.node.on_configuration.append(heard[node_id].append)
     leader = await cluster.settled()
     await leader.node.change_configuration(ConfigurationChange(voters=(4,), removed=(1,), context=b"why"))
-    joint, new = Configuration((2, 3, 4), (), (1, 2, 3)), Configuration((2, 3, 4))
+    joint = Configuration((2, 3, 4), (), (1, 2, 3))
+    new = Configuration((2, 3, 4))
     for node_id in (2, 3):
         await until(lambda node_id=node_id: bool(heard[node_id]) and heard[node_id][-1][-1][1] == new)  # type: ignore[misc]
         assert [(made, context) for _, made, context in heard[node_id][-1]] == [

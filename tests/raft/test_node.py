@@ -146,7 +146,8 @@ class Source(ProposalSource):
 
     def take(self, bytes_max: int, leading: bool) -> list[bytes]:
         self.takes += 1
-        taken, self.waiting = self.waiting, []
+        taken = self.waiting
+        self.waiting = []
         return taken
 
     def receive(self, sender: NodeId, data: list[bytes]) -> None:

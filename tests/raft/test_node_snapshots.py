@@ -189,7 +189,8 @@ async def test_slow_disk_of_the_receiver_delays_neither_heartbeats_nor_writes(cl
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
     term = leader.node.status().term
-    reached, go_on = threading.Event(), threading.Event()
+    reached = threading.Event()
+    go_on = threading.Event()
 
     def hang(offset: int) -> None:
         reached.set()
@@ -210,7 +211,8 @@ async def test_slow_disk_of_the_receiver_delays_neither_heartbeats_nor_writes(cl
 async def test_deposed_leader_aborts_its_snapshot_transfers(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)
-    reached, go_on = threading.Event(), threading.Event()
+    reached = threading.Event()
+    go_on = threading.Event()
 
     def hang(offset: int) -> None:
         reached.set()
@@ -274,7 +276,8 @@ async def test_installation_waits_for_the_apply_in_progress() -> None:
 
 async def depose_during(cluster: Cluster, change: ConfigurationChange) -> tuple[Member, "asyncio.Task[None]"]:
     """Isolate the leader as it begins the change. Return the new leader and the old leader's pending call."""
-    old, others = await cluster.settled(), cluster.followers()
+    old = await cluster.settled()
+    others = cluster.followers()
     cluster.network.isolate(ident(old))
     changing = asyncio.create_task(old.node.change_configuration(change))
     await tick_until(cluster, lambda: any(one.node.status().leader_id == ident(one) for one in others))

@@ -40,7 +40,8 @@ class Counters:
         self.answers: dict[int, list[int]] = {1: [], 2: [], 3: []}
 
     def start(self, number: int) -> None:
-        directory, addresses = str(self._path / f"data{number}"), [f"127.0.0.1:{port}" for port in self._ports]
+        directory = str(self._path / f"data{number}")
+        addresses = [f"127.0.0.1:{port}" for port in self._ports]
         arguments = [directory, addresses[number - 1], *addresses]
         if self._page == NODE:
             arguments = [str(number), directory, *self._ports]

@@ -228,7 +228,8 @@ def test_load_fails_if_two_vote_records_are_swapped() -> None:
     for term in range(2, 6):
         log.storage.save(HardState(term, term, 1), [], True)
     name, _, begin = log.saves[0]
-    data, size = log.disk.content(PATH / name), 44 + 8
+    data = log.disk.content(PATH / name)
+    size = 44 + 8
     records = [data[begin + i * size : begin + (i + 1) * size] for i in range(4)]
     assert load({name: data})[1] == HardState(5, 5, 1)
     for first in range(3):
@@ -243,7 +244,8 @@ def test_truncated_record_does_not_reappear_after_its_predecessor_is_rewritten()
     """Only the second entry of a torn batch reached the disk. Then the first entry is saved again, alone."""
     log = Log(batches=1, per_batch=1)
     name, _, begin = log.saves[0]
-    first, second = Entry(2, 1, b"first"), Entry(3, 1, b"second")
+    first = Entry(2, 1, b"first")
+    second = Entry(3, 1, b"second")
     log.storage.save(None, [first, second], True)
     disk = fresh({name: log.disk.content(PATH / name)})
     disk.damage(PATH / name, begin, bytes(44 + 5))

@@ -94,7 +94,8 @@ def started() -> Driver:
 
 
 def save(driver: Driver, first: int, count: int, size: int = 300) -> None:
-    hard_state, entries = HardState(1, 2, 0), [Entry(first + i, 1, b"x" * size) for i in range(count)]
+    hard_state = HardState(1, 2, 0)
+    entries = [Entry(first + i, 1, b"x" * size) for i in range(count)]
     driver.model.save(hard_state, entries)
     driver.storage.save(hard_state, entries, True)
     driver.model.synced()
@@ -171,7 +172,8 @@ def test_the_simulated_disk_loses_what_was_not_synced() -> None:
     """This tests SimFileSystem itself: a power cut can lose everything that was not synced."""
     disk = SimFileSystem(SeededRng(0))
     disk.make_directory(Path("/d"))
-    a, b = disk.create(Path("/d/a")), disk.create(Path("/d/b"))
+    a = disk.create(Path("/d/a"))
+    b = disk.create(Path("/d/b"))
     a.pwritev([b"synced"], 0)
     a.fdatasync()
     a.pwritev([b"lost"], 100)

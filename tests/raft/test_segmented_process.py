@@ -43,7 +43,8 @@ while True:
 
 @pytest.mark.slow
 def test_acknowledged_entries_survive_kill_9(tmp_path: Path) -> None:
-    acknowledged, term = 0, 0
+    acknowledged = 0
+    term = 0
     for lines in (1, 2, 30, 100, 60):
         writer = subprocess.Popen(
             [sys.executable, "-c", WRITER, str(tmp_path / "log")], stdout=subprocess.PIPE, text=True
@@ -123,7 +124,8 @@ def test_pwritev_handles_more_buffers_than_one_system_call_accepts(tmp_path: Pat
 
 
 def test_a_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    real_pwritev, real_pwrite = os.pwritev, os.pwrite
+    real_pwritev = os.pwritev
+    real_pwrite = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: real_pwrite(fd, bytes(data)[:3], offset))
 
     def write(descriptor: int, buffers: list[Buffer], offset: int) -> int:

@@ -36,7 +36,8 @@ class Files(SnapshotReader):
     """A snapshot in memory that counts the bytes that were read, and that can fail."""
 
     def __init__(self, content: dict[str, bytes] = CONTENT) -> None:
-        self.index, self.term = META.index, META.term
+        self.index = META.index
+        self.term = META.term
         self.files = [SnapshotFile(name, len(data), hashlib.sha256(data).hexdigest()) for name, data in content.items()]
         self.content = content
         self.bytes_read = 0
@@ -249,7 +250,8 @@ class Clock:
     """A fake `asyncio` module for Pace, with virtual time. Each sleep overshoots by `late` seconds."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now, self.late = 100.0, 0.0
+        self.now = 100.0
+        self.late = 0.0
         monkeypatch.setattr(base, "asyncio", self)
 
     def get_running_loop(self) -> "Clock":
@@ -283,7 +285,8 @@ def test_pieces_grow_only_with_a_raised_limit() -> None:
 
 
 async def test_pace_keeps_a_minimum_rate_even_if_every_sleep_overshoots(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, pace = Clock(monkeypatch), Pace()
+    clock = Clock(monkeypatch)
+    pace = Pace()
     clock.late = 0.05
     await clock.speed(pace, 1000)
     assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MIN, rel=0.05)
@@ -298,7 +301,8 @@ async def test_raised_limit_raises_the_minimum_rate(monkeypatch: pytest.MonkeyPa
 
 
 async def test_pace_slows_down_while_the_event_loop_lags(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, pace = Clock(monkeypatch), Pace()
+    clock = Clock(monkeypatch)
+    pace = Pace()
     await clock.speed(pace, 1000)
     assert await clock.speed(pace, 100) == pytest.approx(SPEED_MAX, rel=0.01)
     clock.late = 2 * LATE_SECONDS

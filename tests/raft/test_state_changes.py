@@ -57,7 +57,8 @@ class Migrated(Renamed):
 @pytest.fixture
 def deploy(raft_cluster):
     """A function that restarts members with a class, and executes and saves a command after each restart."""
-    kinds, clusters = [], []
+    kinds = []
+    clusters = []
 
     def deploy(kind, addresses=(A, B, C)):
         kinds.append(kind)
@@ -135,7 +136,8 @@ def test_renamed_attribute_is_refused_unless_restore_moves_it(deploy):
 
 class Queued(Seats):
     def __init__(self):
-        self.seats, self.queued = [], []
+        self.seats = []
+        self.queued = []
 
     def restore(self, dump):
         self.seats, self.queued = dump["seats"], dump.get("queued", dump.get("waiting"))
@@ -156,7 +158,8 @@ def test_restore_renames_or_discards_an_attribute_that_an_earlier_upgrade_added(
 
 
 def test_new_member_with_a_renamed_attribute_is_not_taken_for_an_earlier_version():
-    upgraded, joined = Attributes(state := Waiting()), Attributes(Queued())
+    upgraded = Attributes(state := Waiting())
+    joined = Attributes(Queued())
     upgraded.restore({"seats": []}, Attributes(Seats()).layout())
     state.apply("wait")
     assert not differences(*[one.hashes(one.dump()[1]) for one in (upgraded, joined)])
@@ -166,7 +169,8 @@ def test_early_use_of_a_new_attribute_is_found_if_the_upgrade_also_removes_a_def
     class Limited(Seats):
         limit = 10
 
-    upgraded, earlier = Attributes(state := Waiting()), Attributes(Limited())
+    upgraded = Attributes(state := Waiting())
+    earlier = Attributes(Limited())
     upgraded.restore({"seats": []}, earlier.layout())
     state.apply("wait")
     assert "new attributes ['waiting']" in differences(*[one.hashes(one.dump()[1]) for one in (upgraded, earlier)])

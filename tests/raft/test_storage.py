@@ -213,7 +213,8 @@ def change(index: int, term: int, data: bytes) -> Entry:
 
 
 def test_load_returns_the_configuration_entries_that_were_not_truncated(log: Log) -> None:
-    first, second = change(2, 1, b"first"), change(4, 1, b"second")
+    first = change(2, 1, b"first")
+    second = change(4, 1, b"second")
     log.storage.save(HardState(1, 1, 0), [*make(1, [1]), first, *make(3, [1]), second, *make(5, [1])], True)
     assert log.restart().configuration_entries == [first, second]
     log.storage.save(HardState(2, 1, 0), make(4, [2]), True)

@@ -67,7 +67,8 @@ def test_leader_switches_to_another_follower_if_the_preferred_one_does_not_respo
 
 
 def test_leader_prefers_the_near_follower_while_several_entries_are_in_flight(node: Leader) -> None:
-    near, far = 2, 3
+    near = 2
+    far = 3
     assert [node.sent(b"x") for _ in range(3)] == [{far: 1}] * 3
     node.world.pass_time()
     assert node.sent() == {near: 3}

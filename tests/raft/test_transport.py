@@ -301,7 +301,8 @@ async def test_grpc_send_queue_stays_bounded_if_the_peer_does_not_read() -> None
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("raft.v1.Peer", {"Stream": handler}),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    bound, fullest = 1 << 20, 0
+    bound = 1 << 20
+    fullest = 0
     transport = GrpcTransport(identity(2), ["http://127.0.0.1:0"], queue_bytes_max=bound)
     try:
         await transport.start(lambda messages: None)

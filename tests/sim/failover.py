@@ -37,7 +37,8 @@ class Network(MemoryNetwork):
         self._last_arrivals: dict[tuple[NodeId, NodeId], float] = {}
 
     def _delay_of(self, message: Message) -> float:
-        now, link = asyncio.get_running_loop().time(), (message.sender, message.to)
+        now = asyncio.get_running_loop().time()
+        link = (message.sender, message.to)
         self._last_arrivals[link] = max(now + self._one_way(), self._last_arrivals.get(link, 0) + 1e-6)
         return self._last_arrivals[link] - now
 
@@ -50,11 +51,13 @@ class Network(MemoryNetwork):
 
 
 async def _outage(loop: SimLoop, size: int, delay_ms: int, rng: random.Random) -> float:
-    network, ids = Network(delay_ms / 1000, rng), tuple(range(1, size + 1))
+    network = Network(delay_ms / 1000, rng)
+    ids = tuple(range(1, size + 1))
     loop.root.thread_delay = lambda: int(rng.uniform(0, SAVE_SECONDS_MAX) * 1e9)
     machines: dict[Node, Machine] = {}
     for node_id in ids:
-        transport, machine = MemoryTransport(network, node_id), Machine()
+        transport = MemoryTransport(network, node_id)
+        machine = Machine()
         transport.set_peers({peer: [] for peer in ids})
         config = NodeConfig(core=Config(node_id=node_id), sync="thread", thrift_seconds=0.005)
         runtime = Runtime(clock=loop.root.clock, rng=SeededRng(rng.getrandbits(64)))

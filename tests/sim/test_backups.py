@@ -19,6 +19,7 @@ def test_seed_has_no_violation(seed: int) -> None:
     assert outcome.marks["latest"], "nothing was restored, so the run shows nothing"
 
 
+@pytest.mark.slow
 def test_short_seed_has_no_violation_and_the_same_trace_twice() -> None:
     outcome = run(4)
     assert outcome.ok, outcome.violation

@@ -7,6 +7,7 @@ from tests.sim.mutants.mutant import hunt, load_all
 from tests.support.seed import tiered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(1, 30)))
 def test_seed_has_no_violation(seed):
     outcome = run(seed)

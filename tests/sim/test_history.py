@@ -12,7 +12,8 @@ def operation(
     kind: str, started: int, returned: int, value: int, result: int, expected: int | None = None
 ) -> Operation:
     made = Operation(value, kind, 1, value, expected)
-    made.started, made.result = started, result
+    made.started = started
+    made.result = result
     if returned:
         made.returned = returned
     return made
@@ -59,7 +60,9 @@ def test_non_linearizable_history_is_rejected(history: list[Operation]) -> None:
 def draw(rng: random.Random) -> list[Operation]:
     """Return a random history of overlapping calls to a register. Some get no response, and some a wrong one."""
     value = order = number = 0
-    written, calls, history = [0], [], []
+    written = [0]
+    calls = []
+    history = []
     taken: dict[int, int] = {}  # call -> what the register held when it took effect
     for _ in range(rng.randint(4, 16)):
         chance = rng.random()

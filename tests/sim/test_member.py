@@ -34,6 +34,7 @@ from tests.support.seed import FIXED, simulated, tiered
 FURTHER_SEEDS = (2, 3, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", simulated("MEMBER_SEED", FURTHER_SEEDS, in_a_row=8))
 def test_seed_has_no_violation(seed: int) -> None:
     outcome = run(Plan.of(seed))
@@ -41,6 +42,7 @@ def test_seed_has_no_violation(seed: int) -> None:
     assert seed != FIXED or outcome.commits > 50, "hardly anything was committed: the history shows nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered([4, 5]))
 def test_big_deletes_through_table_files_cause_no_violation(seed: int) -> None:
     plan = Plan.of(seed, seconds=4)
@@ -49,6 +51,7 @@ def test_big_deletes_through_table_files_cause_no_violation(seed: int) -> None:
     assert outcome.marks["big_delete"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("one_way_us", "is_pipelined"), [(200, False), (15_000, True)])
 def test_entries_and_read_rounds_are_pipelined_only_on_a_slow_network(one_way_us: int, is_pipelined: bool) -> None:
     plan = Plan.of(5, seconds=2).only(set())
@@ -65,6 +68,7 @@ def test_members_that_prune_a_topic_at_different_times_have_the_same_state() -> 
     assert outcome.ok, outcome.violation
 
 
+@pytest.mark.slow
 def test_all_features_mode_exercises_each_feature() -> None:
     outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
@@ -159,7 +163,8 @@ def loop() -> Iterator[SimLoop]:
 
 
 def test_virtual_time_jumps_and_a_killed_process_runs_no_more_code(loop: SimLoop) -> None:
-    process, done = Process(loop, "one"), []
+    process = Process(loop, "one")
+    done = []
 
     async def work() -> None:
         try:
@@ -182,7 +187,8 @@ def test_virtual_time_jumps_and_a_killed_process_runs_no_more_code(loop: SimLoop
 
 
 def test_paused_process_runs_only_after_it_is_resumed(loop: SimLoop) -> None:
-    process, done = Process(loop, "one"), []
+    process = Process(loop, "one")
+    done = []
 
     async def work() -> None:
         await asyncio.sleep(1)
@@ -201,7 +207,8 @@ def test_paused_process_runs_only_after_it_is_resumed(loop: SimLoop) -> None:
 
 
 def test_clocks_run_at_their_own_rates_and_blocking_work_takes_time(loop: SimLoop) -> None:
-    process, done = Process(loop, "fast"), []
+    process = Process(loop, "fast")
+    done = []
     process.set_rate(2.0)
 
     async def work() -> None:
@@ -286,7 +293,8 @@ def test_store_reaches_the_same_state_on_the_memory_engine_and_on_rocksdb(tmp_pa
     """The simulated members' rows are those that RocksDB would have."""
     rows = RowsOnDisk()
     options = StoreOptions(engine=lambda path: MemoryEngine(path, rows.at(path), loop.root))  # type: ignore[arg-type,return-value]
-    memory, rocks = State(tmp_path / "memory", options=options), State(tmp_path / "rocks")
+    memory = State(tmp_path / "memory", options=options)
+    rocks = State(tmp_path / "rocks")
 
     async def feed(state: State) -> None:
         rng = Random(7)

@@ -40,6 +40,7 @@ def test_partial_partition_causes_no_elections(seed: int) -> None:
     assert world.checker.commit_index > commits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered([1, 2, 3], in_ci=2))
 def test_removals_during_partitions_and_kills_cause_no_violation(seed: int) -> None:
     """Scenario S-32: members and leaders are removed while others are partitioned and killed."""

@@ -11,6 +11,7 @@ SEED = 14  # has all four main faults
 FEW = 12
 
 
+@pytest.mark.slow
 def test_few_runs_have_no_violation_and_the_same_trace_twice() -> None:
     outcome = run(SEED, runs=FEW)
     assert outcome.ok, outcome.violation

@@ -35,7 +35,8 @@ def report(name: str, found: Search) -> None:
 
 
 def models(names: list[str]) -> bool:
-    passed, taken = True, set()
+    passed = True
+    taken = set()
     for name in names or MODELS:
         found = search(BUILD / name, MODELS[name])
         report(name, found)

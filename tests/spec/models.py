@@ -36,7 +36,8 @@ class Model:
     snapshots: bool = False
 
     def definitions(self) -> list[str]:
-        voters, learners = 2**self.voters - 1, (2**self.learners - 1) << self.voters
+        voters = 2**self.voters - 1
+        learners = (2**self.learners - 1) << self.voters
         values = {**asdict(self), "first_configuration": voters | learners << 2 * self.nodes}
         del values["voters"], values["learners"]
         return [f"{name.upper()}={value:d}" for name, value in values.items()]

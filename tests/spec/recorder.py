@@ -80,7 +80,9 @@ def node_set(nodes: "tuple[NodeId, ...] | list[NodeId]") -> int:
 
 
 def packed(configuration: Configuration) -> int:
-    voters, outgoing, learners = configuration.voters, configuration.voters_outgoing, configuration.learners
+    voters = configuration.voters
+    outgoing = configuration.voters_outgoing
+    learners = configuration.learners
     return node_set(voters) | node_set(outgoing) << NODES | node_set(learners) << 2 * NODES
 
 
@@ -105,7 +107,8 @@ def specified(sent: list[Message]) -> list[Message]:
 
 def state_of(r: Raft) -> str:
     """Return the numbers that `sameState` in replay.pml compares."""
-    log, contact = r.log, RECENT
+    log = r.log
+    contact = RECENT
     if r.role is Role.FOLLOWER and r.leader_id:
         contact = EXITED if r.leader_lost else SILENT if r.election_elapsed >= r.config.election_ticks else RECENT
     granted = refused = 0
@@ -143,28 +146,54 @@ class Trace:
 
     def message(self, m: Message) -> str:
         """Return the fields of raft.pml's Message, and then the entries. Hints for flow control are left out."""
-        flag, index, log_term, commit, number, payload = False, 0, 0, 0, 0, "0"
+        flag = False
+        index = 0
+        log_term = 0
+        commit = 0
+        number = 0
+        payload = "0"
         match m:
             case messages.AppendEntries():
-                kind, index, log_term, commit, number = APPEND, m.prev_index, m.prev_term, m.commit, m.read_round
+                kind = APPEND
+                index = m.prev_index
+                log_term = m.prev_term
+                commit = m.commit
+                number = m.read_round
                 payload = str(len(m.entries)) + "".join([f" {entry.term} {data_of(entry)}" for entry in m.entries])
             case messages.AppendEntriesResponse():
-                kind, flag, index, number = APPEND_REPLY, not m.rejected, m.match_index * (not m.rejected), m.read_round
+                kind = APPEND_REPLY
+                flag = not m.rejected
+                index = m.match_index * (not m.rejected)
+                number = m.read_round
             case messages.Heartbeat():
-                kind, flag, index, commit, number = HEARTBEAT, m.quiet, m.stored_index, m.commit, m.read_round
+                kind = HEARTBEAT
+                flag = m.quiet
+                index = m.stored_index
+                commit = m.commit
+                number = m.read_round
             case messages.HeartbeatResponse():
-                kind, number = HEARTBEAT_REPLY, m.read_round
+                kind = HEARTBEAT_REPLY
+                number = m.read_round
             case messages.RequestVote():
                 kind = PRE_VOTE_REQUEST if m.pre_vote else VOTE_REQUEST
-                flag, index, log_term = m.transfer, m.last_index, m.last_term
+                flag = m.transfer
+                index = m.last_index
+                log_term = m.last_term
             case messages.RequestVoteResponse():
-                kind, flag = PRE_VOTE_REPLY if m.pre_vote else VOTE_REPLY, m.granted
+                kind = PRE_VOTE_REPLY if m.pre_vote else VOTE_REPLY
+                flag = m.granted
             case messages.ReadIndex():
-                kind, number = READ_REQUEST, self.context(m.sender, m.context)
+                kind = READ_REQUEST
+                number = self.context(m.sender, m.context)
             case messages.ReadIndexResponse():
-                kind, flag, index, number = READ_REPLY, m.uncommitted, m.index, self.context(m.to, m.context)
+                kind = READ_REPLY
+                flag = m.uncommitted
+                index = m.index
+                number = self.context(m.to, m.context)
             case messages.InstallSnapshot():
-                kind, index, log_term = SNAPSHOT, m.index, m.snapshot_term
+                kind = SNAPSHOT
+                index = m.index
+                log_term = m.snapshot_term
             case _:
                 kind = TIMEOUT_NOW
         return f"{kind} {m.sender} {m.to} {flag:d} {m.term} {index} {log_term} {commit} {number} {payload}"
@@ -177,7 +206,8 @@ class RecordedNode(RawNode):
         self, trace: Trace, config: Config, log: LogReader, loaded: Loaded, applied: Index, rng: Rng, tracer: Tracer
     ) -> None:
         super().__init__(config, log, loaded, applied, rng, tracer)
-        self.trace, self.node_id = trace, config.node_id
+        self.trace = trace
+        self.node_id = config.node_id
         self.base = 0  # the index up to which the trace has reported the log as compacted
         self.saving: tuple[Ready, int, NodeId] | None = None  # the Ready in flight, with its term and vote
         self.shared_context: int | None = None  # until the next Ready, all reads with this context count as one read
@@ -247,13 +277,16 @@ class RecordedNode(RawNode):
             self.write("StartTransfer", self.raft.transfer_target)
 
     def step(self, message: Message) -> None:
-        r, text = self.raft, self.trace.message(message)
+        r = self.raft
+        text = self.trace.message(message)
         if isinstance(message, messages.InstallSnapshot):  # drivers send snapshots, so no core has created it
             sender = self.trace.nodes[message.sender]
             sender.write("SendSnapshot", f"{message.to} {message.term} {message.index}")
             sender.write("created", text)
         self.write("Receive", text)
-        role, target, held = r.role, r.transfer_target, r.messages_after_save[:]
+        role = r.role
+        target = r.transfer_target
+        held = r.messages_after_save[:]
         super().step(message)
         # A candidate that steps down withdraws its unsent requests, which the specification treats as lost.
         self.known = (self.known[0], sum([m in r.messages_after_save for m in held]), self.known[2])
@@ -266,7 +299,9 @@ class RecordedNode(RawNode):
 
     def tick(self, passed: int = 1) -> None:
         r = self.raft
-        role, peers, target = r.role, list(r.progress), r.transfer_target
+        role = r.role
+        peers = list(r.progress)
+        target = r.transfer_target
         expires = r.election_elapsed + 1 == r.config.election_ticks
         aborts = target and r.transfer_elapsed + 1 >= r.config.election_ticks
         if role is Role.FOLLOWER and r.leader_id and expires and not r.leader_lost:
@@ -329,17 +364,20 @@ class RecordedNode(RawNode):
         self.note_results()
 
     def ready(self) -> Ready:
-        r, trace = self.raft, self.trace
+        r = self.raft
+        trace = self.trace
         self.note_compaction()
         if trace.thrifty and r.role is Role.LEADER:  # the simulator's own driver never defers a member
             if trace.rng.chance(0.2):
                 self.defer([peer for peer in r.progress if peer != self.node_id and trace.rng.chance(0.3)])
             trace.deferring += bool(r.deferred) and not r.heartbeat_due
-        waiting, held = len(r.reads_waiting), list(r.reads_uncommitted)
+        waiting = len(r.reads_waiting)
+        held = list(r.reads_uncommitted)
         ready = super().ready()
         for response in held[: len(held) - len(r.reads_uncommitted)]:
             self.write("Receive", trace.message(response))
-        self.saving, self.shared_context = (ready, r.term, r.vote), None
+        self.saving = (ready, r.term, r.vote)
+        self.shared_context = None
         if len(r.reads_waiting) < waiting:
             self.write("BeginReadRound")
         self.note_output(ready)

@@ -68,7 +68,9 @@ def validate_seeds(program: Path, seeds: Iterable[int], *, mutated: bool = False
             continue
         actions += verdict.actions
         first_seeds = dict.fromkeys(verdict.actions, seed) | first_seeds
-        accepted, lines, deferring = accepted + 1, lines + verdict.line, deferring + recording.deferring
+        accepted = accepted + 1
+        lines = lines + verdict.line
+        deferring = deferring + recording.deferring
     for name in spin.ACTIONS:
         print(f"{name:<22}{actions[name]:>12,}  first in seed {first_seeds.get(name, '-')}")
     never = [name for name in spin.ACTIONS if not actions[name]]

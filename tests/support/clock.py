@@ -27,6 +27,7 @@ class StallFreeClock:
         self._now = self._read_at = time.monotonic_ns()
 
     def __call__(self) -> int:
-        before, self._read_at = self._read_at, time.monotonic_ns()
+        before = self._read_at
+        self._read_at = time.monotonic_ns()
         self._now += min(self._read_at - before, self._step_ns_max)
         return self._now

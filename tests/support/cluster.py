@@ -85,11 +85,13 @@ class Member:
         if self.trace_path.exists():
             with self.trace_path.open("a") as trace:
                 trace.write("\n")
-        command, environment = self.command(), {**clean_environment(), **self.environment}
+        command = self.command()
+        environment = {**clean_environment(), **self.environment}
         options = self._nursery_options()
         is_ours = command == [*self.wrapper, *PROGRAM, *self.arguments]
         if is_ours and options is not None and can_bear(environment):
-            log, arguments = self.log_path, [PROGRAM[-1], *self.arguments]
+            log = self.log_path
+            arguments = [PROGRAM[-1], *self.arguments]
             self.process = bear("kvstore", arguments, environment, log, log, seed=self.peer_port, **options)
             return
         with self.log_path.open("ab") as log:
@@ -249,7 +251,8 @@ class Cluster:
 
         `program` is a command to run instead of kvstore, such as etcd. It gets the same flags.
         """
-        ports, peer_ports = free_ports(size), peer_ports or free_ports(size)
+        ports = free_ports(size)
+        peer_ports = peer_ports or free_ports(size)
         path.mkdir(parents=True, exist_ok=True)
         self._path = path
         self._flags = list(flags or [])

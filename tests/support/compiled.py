@@ -32,7 +32,8 @@ def _setattr_or_skip(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **
         path, _, name = target.rpartition(".")
         owner = pkgutil.resolve_name(path)
     else:
-        owner, name = target, arguments[0]
+        owner = target
+        name = arguments[0]
     if _is_fixed(owner, name):
         pytest.skip(f"not applicable: compiled code does not notice that {name} is replaced")
     _setattr(patch, target, *arguments, **options)

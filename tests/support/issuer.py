@@ -44,7 +44,8 @@ class Signer:
 
 class LocalIssuer(Signer):
     def __init__(self, folder: Path, certificates: Certificates) -> None:
-        issuer, secret = self, folder / "discovery-token"
+        issuer = self
+        secret = folder / "discovery-token"
         secret.write_text("discovery-canary\n")
         self.fetches = 0  # of the key set
         self.discovery: dict[str, str] = {}  # replaces fields of the discovery document
@@ -70,7 +71,8 @@ class LocalIssuer(Signer):
         self._server = HTTPServer(("127.0.0.1", 0), Handler)
         self._server.socket = tls.wrap_socket(self._server.socket, server_side=True)
         super().__init__(f"https://127.0.0.1:{self._server.server_port}")
-        self.ca_file, self.token_file = certificates.ca, secret
+        self.ca_file = certificates.ca
+        self.token_file = secret
         threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
 
     def stop(self) -> None:

@@ -20,12 +20,16 @@ ACCOUNTS = "/api/v1/namespaces/shop/serviceaccounts"
 
 class KubernetesIssuer:
     def __init__(self, folder: Path, certificates: Certificates, store: str) -> None:
-        self._folder, self._certificates, self._store = folder, certificates, store
+        self._folder = folder
+        self._certificates = certificates
+        self._store = store
         self._port = free_ports(1)[0]
         self._process: subprocess.Popen[bytes] | None = None
         self.url = f"https://127.0.0.1:{self._port}"
-        self.ca_file, self.token_file = certificates.ca, folder / "discovery-token"
-        admin, tls = certificates.authority.sign("admin", organization="system:masters"), client_context(self.ca_file)
+        self.ca_file = certificates.ca
+        self.token_file = folder / "discovery-token"
+        admin = certificates.authority.sign("admin", organization="system:masters")
+        tls = client_context(self.ca_file)
         tls.load_cert_chain(admin.cert, admin.key)
         self._api = Api(self._port, tls)
 
@@ -33,7 +37,8 @@ class KubernetesIssuer:
         """Start or restart the API server with a new signing key, and without the old one."""
         self.stop()
         self._key = rsa.generate_private_key(65537, 2048)
-        key_file, server = self._folder / "signing.key", self._certificates.server
+        key_file = self._folder / "signing.key"
+        server = self._certificates.server
         key_file.write_bytes(self._key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
         command = [
             "kube-apiserver",

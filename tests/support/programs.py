@@ -46,7 +46,8 @@ sys.exit(code)
 def program(tool: str) -> Iterator[Path]:
     """Yield a folder that contains the fast stand-in for `tool`. Put the folder first on the PATH."""
     with tempfile.TemporaryDirectory() as folder:
-        address, file = Path(folder, "socket"), Path(folder, tool)
+        address = Path(folder, "socket")
+        file = Path(folder, tool)
         file.write_text(PROGRAM.format(python=sys.executable, address=str(address)))
         file.chmod(0o755)
         serving = subprocess.Popen(

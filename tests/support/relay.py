@@ -12,8 +12,14 @@ from dataclasses import dataclass
 
 import hpack
 
-DATA, HEADERS, RST_STREAM, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 7, 8
-END_STREAM, END_HEADERS, PRIORITY = 0x1, 0x4, 0x20
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+GOAWAY = 7
+WINDOW_UPDATE = 8
+END_STREAM = 0x1
+END_HEADERS = 0x4
+PRIORITY = 0x20
 CANCEL = 8
 PREFACE_BYTES = 24
 STALL_SECONDS = 2.5  # longer than a client waits before it tries another connection
@@ -84,7 +90,8 @@ class Relay:
     def strikes_now(self, link, call, moment):
         if self._armed is None or self._armed[1] != moment or not call.path.endswith(self._armed[2]):
             return False
-        way, self._armed = self._armed[0], None
+        way = self._armed[0]
+        self._armed = None
         self.strike(link, way)
         return way != "stall"  # a stalled frame is delivered late
 
@@ -113,7 +120,9 @@ class Link:
         self.is_silent = False
         self._relay = relay
         (self._from_client, self._client), (self._from_server, self._server) = client, server
-        self._requests, self._responses, self._encoder = hpack.Decoder(), hpack.Decoder(), hpack.Encoder()
+        self._requests = hpack.Decoder()
+        self._responses = hpack.Decoder()
+        self._encoder = hpack.Encoder()
         self._stalled_until = 0.0
 
     def close(self):
@@ -194,7 +203,8 @@ class Link:
                 self._client.write(frame(GOAWAY, 0, 0, struct.pack(">II", 2**31 - 1, 2 * (way != "goaway"))))
             self.close()
         else:
-            calls, self.calls = self.calls, {}
+            calls = self.calls
+            self.calls = {}
             for stream, call in calls.items():
                 self._server.write(frame(RST_STREAM, 0, stream, struct.pack(">I", CANCEL)))
                 self._client.write(self._ending(way, stream, call))

@@ -34,7 +34,8 @@ class Writer:
             if self._stopping:
                 return
             stub = self.stubs[number % len(self.stubs)]
-            key, value = b"load/%d/%d" % (self.number, number), b"%d" % number
+            key = b"load/%d/%d" % (self.number, number)
+            value = b"%d" % number
             try:
                 stub.Put(rpc_pb2.PutRequest(key=key, value=value), timeout=10)
             except grpc.RpcError as error:

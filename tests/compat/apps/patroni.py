@@ -38,7 +38,9 @@ BINARIES = Path("/usr/lib/postgresql/15/bin")
 USER = "postgres"
 AS_USER = ("/usr/bin/setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups")
 # The smallest values that Patroni accepts. The lock of a killed node expires after TTL_SECONDS.
-TTL_SECONDS, LOOP_SECONDS, RETRY_SECONDS = 20, 2, 3
+TTL_SECONDS = 20
+LOOP_SECONDS = 2
+RETRY_SECONDS = 3
 FAILOVER_SECONDS = 120.0
 POLL_SECONDS = 0.1
 
@@ -253,7 +255,8 @@ class Run:
         self._take_over("the node of the primary", self._wait_primary(), [])
 
     def kill_our_leader(self) -> None:
-        primary, leader = self._wait_primary(), self._cluster.wait_leader()
+        primary = self._wait_primary()
+        leader = self._cluster.wait_leader()
         killed = time.monotonic()
         leader.kill()
         self._note(f"killed our leader {leader.name}")

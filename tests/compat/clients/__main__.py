@@ -32,7 +32,8 @@ def etcdctl(command: Path, servers: Cluster, times: int) -> dict[str, Any]:
     line = [str(command), f"--endpoints={','.join(servers.endpoints)}", "get", "--prefix", READ["prefix"]]
     keys = [f"{READ['prefix']}{number:05}" for number in range(READ["count"])]
     expected = "".join(f"{key}\n{(key * READ['size'])[: READ['size']]}\n" for key in keys)
-    began, errors = time.monotonic(), collections.Counter[str]()
+    began = time.monotonic()
+    errors = collections.Counter[str]()
     for _ in range(times):
         done = subprocess.run(line, capture_output=True, text=True, check=False)
         if done.returncode or done.stderr or done.stdout != expected:

@@ -76,7 +76,8 @@ async def test_example_signals_each_run_once_through_restarts(example: list[str]
     cluster = Cluster(3, tmp_path / "cluster", environment=quiet.environment)
     with cluster, running([*example, *[one.target for one in cluster.members]]):
         async with App(",".join(cluster.endpoints)) as app:
-            client, workflow = app.client, app.workflow(name="welcome")(welcome)
+            client = app.client
+            workflow = app.workflow(name="welcome")(welcome)
             names: dict[str, str] = {}  # by the id of the run
 
             async def sign_up() -> None:

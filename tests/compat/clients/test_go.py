@@ -11,7 +11,9 @@ from tests.support.cluster import PROGRAM, Cluster, Member
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(TEST_SECONDS)]
 
-MANY_SMALL, MEDIUM, LARGE = (1500, 2000), (60, 60_000), (10, 1_000_000)
+MANY_SMALL = (1500, 2000)
+MEDIUM = (60, 60_000)
+LARGE = (10, 1_000_000)
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,8 @@ class FrameCounter:
         while data:
             if self._skip:
                 passed = min(self._skip, len(data))
-                data, self._skip = data[passed:], self._skip - passed
+                data = data[passed:]
+                self._skip = self._skip - passed
                 continue
             missing = FRAME_HEADER - len(self._buffer)
             self._buffer, data = self._buffer + data[:missing], data[missing:]

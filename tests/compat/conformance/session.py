@@ -286,7 +286,8 @@ class Session:
     def _placed(self, text: str) -> str:
         """Replace placeholders such as {m1} with their values."""
         urls = self._cluster.client_urls
-        clients, peers = [*urls, *self._clients], [*self._cluster.peer_urls, *self._peers]
+        clients = [*urls, *self._clients]
+        peers = [*self._cluster.peer_urls, *self._peers]
         places = {f"{{m{number}}}": url for number, url in enumerate(clients, 1)} | {"{all}": ",".join(urls)}
         places |= {f"{{peer{number}}}": url for number, url in enumerate(peers, 1)}
         places |= self._normaliser.ids | {"{new}": self._new, "{tmp}": self._scratch.name}

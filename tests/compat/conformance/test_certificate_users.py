@@ -96,7 +96,8 @@ async def play(who: dict[str, Caller]) -> None:
                 observing.cancel()
                 await caller.say(f"{what} resigns", caller.election.Resign(ResignRequest(leader=leader)))
     # A contender that has to wait also acts as the user of its certificate.
-    ann, bob = who["ann"], who["bob"]
+    ann = who["ann"]
+    bob = who["bob"]
     held = await ann.say("ann locks", ann.lock.Lock(LockRequest(name=b"a/y", lease=2)))
     waiting = bob.lock.Lock(LockRequest(name=b"a/y", lease=3))  # sent now, but awaited only after ann unlocks
     async with asyncio.timeout(TIMEOUT_SECONDS):

@@ -30,7 +30,8 @@ def use_blocking(endpoints, tls):
         assert client.get("threads/", prefix=True).count == 8
         with client.subscribe("ordered", topic="t") as changes, client.consume("group", topic="t") as messages:
             client.publish("t", "hello")
-            change, message = next(iter(changes)), next(iter(messages))
+            change = next(iter(changes))
+            message = next(iter(messages))
             assert (change.event.kv.value, message.value) == (b"hello", b"hello")
             assert changes.done(change)
             assert messages.done(message)

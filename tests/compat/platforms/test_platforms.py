@@ -83,5 +83,6 @@ def test_local_cluster_works_on_imitated_macos(tmp_path):
     ("front", "has_tls"), [("native", False), ("native", True), ("grpcio", False)]
 )
 def test_the_client_works_on_windows_python(tmp_path, front, has_tls):
-    python, tls = shlex.split(os.environ["WINDOWS_PYTHON"]), Certificates(tmp_path) if has_tls else None
+    python = shlex.split(os.environ["WINDOWS_PYTHON"])
+    tls = Certificates(tmp_path) if has_tls else None
     assert "works on win32" in run_program(python, tmp_path, tls, KVSTORE_RPC=front)

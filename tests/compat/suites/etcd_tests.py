@@ -38,7 +38,8 @@ def main() -> int:
     parser.add_argument("--only", default=".", help="run only tests matching this regular expression")
     parser.add_argument("--results", type=Path, default=Path("build/etcd-tests"), help="where the tests' output goes")
     options = parser.parse_args()
-    built, results = modules.etcd(options.release), options.results / options.release
+    built = modules.etcd(options.release)
+    results = options.results / options.release
     # An aborted test leaves its members running. Adopt such orphans, so that they can be killed.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     verdicts = {}

@@ -51,7 +51,8 @@ def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
     if program is None or not report.exists():
         report.unlink(missing_ok=True)
         results.mkdir(parents=True, exist_ok=True)
-        h2spec, (tls_port,) = modules.h2spec(), free_ports(1)
+        h2spec = modules.h2spec()
+        (tls_port,) = free_ports(1)
         with tempfile.TemporaryDirectory() as folder:
             cluster = Cluster(1, Path(folder), program=program)
             (member,) = cluster.members
@@ -67,7 +68,8 @@ def run(program: list[str] | None, mode: str, results: Path) -> dict[str, bool]:
                 target = ["--host=127.0.0.1", f"--port={relayed}", *flags]
                 command = [h2spec, *target, "--strict", f"--junit-report={report}"]
                 subprocess.run(command, stdout=log, stderr=log, check=False)
-    cases, numbers = {}, Counter[str]()
+    cases = {}
+    numbers = Counter[str]()
     for section, title, problem in CASE.findall(report.read_text(errors="replace")):
         numbers[section] += 1
         cases[f"{section}/{numbers[section]} {html.unescape(title)}"] = not problem.strip()

@@ -25,11 +25,16 @@ def main() -> int:
     parser.add_argument("--only", default=".", help="run only the PACKAGE/TEST that match this regular expression")
     parser.add_argument("--results", type=Path, default=Path("build/kubernetes-storage"), help="where the output goes")
     options = parser.parse_args()
-    built, etcd = modules.storage_tests(options.release), modules.programs(modules.ETCD)[0] / "etcd"
+    built = modules.storage_tests(options.release)
+    etcd = modules.programs(modules.ETCD)[0] / "etcd"
     results = options.results / options.release
-    rows, theirs_failed, ours_failed, compared = [], [], [], 0
+    rows = []
+    theirs_failed = []
+    ours_failed = []
+    compared = 0
     for package in modules.STORAGE_PACKAGES:
-        theirs, ours = {}, {}
+        theirs = {}
+        ours = {}
         for test in tests_of(built, package):
             if re.search(options.only, f"{package}/{test}"):
                 found = run(built, etcd, package, test, results / "etcd")
@@ -56,7 +61,8 @@ def tests_of(built: Path, package: str) -> list[str]:
 
 def run(built: Path, server: Path, package: str, test: str, results: Path) -> dict[str, str]:
     """Return the verdicts of the test and its subtests, or none if the test starts no server."""
-    log, sources = results / package / f"{test}.log", built / "apiserver/pkg/storage" / package
+    log = results / package / f"{test}.log"
+    sources = built / "apiserver/pkg/storage" / package
     command = [built / f"{package}.test"]
     output = go_tests.run(command, test, log, cwd=sources, seconds=TEST_SECONDS, STORAGE_SERVER=server)
     return go_tests.verdicts(output, test) if STARTED in output else {}

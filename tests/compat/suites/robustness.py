@@ -32,7 +32,8 @@ def main() -> int:
     parser.add_argument("--only", default=".", help="run only the scenarios and bugs that match this expression")
     parser.add_argument("--results", type=Path, default=Path("build/robustness"), help="where the output goes")
     options = parser.parse_args()
-    built, results = modules.robustness(options.release), options.results.absolute() / options.release
+    built = modules.robustness(options.release)
+    results = options.results.absolute() / options.release
     names = scenarios(built)
     outcomes = {
         name: (run(built, name, results / "etcd", None), run(built, name, results / our_folder(), ROOT))
@@ -57,7 +58,9 @@ def scenarios(built: Path) -> list[str]:
 
 def run(built: Path, scenario: str, results: Path, code: Path | None) -> str:
     """Run a scenario on the kvstore in `code`, or on etcd if None. Return PASS, FAIL, SKIP or a checker's error."""
-    name, programs, ours = scenario.replace("/", "-"), built, {}
+    name = scenario.replace("/", "-")
+    programs = built
+    ours = {}
     if code is not None:
         programs = results / "bin"
         script(programs / "etcd", code, "robustness_member")

@@ -130,7 +130,8 @@ def test_previous_and_current_release_ship_to_one_timeline_and_both_restore_it(
 ) -> None:
     old = ["env", f"--chdir={build_of(commit_of(RELEASED))}"]
     (key := tmp_path / "key").write_text("ab" * 32)
-    folder, keys = tmp_path / "shared", []
+    folder = tmp_path / "shared"
+    keys = []
     cluster = make_cluster(3, flags=[f"--backup-url={folder.as_uri()}", f"--backup-key-file={key}"])
     for member in cluster.members:
         member.wrapper = old
@@ -203,7 +204,8 @@ def test_force_new_cluster_recovers_a_survivor_at_new_addresses(
 ) -> None:
     old = make_cluster(3)
     old.start()
-    survivor, ids = old.wait_leader(), {member.member_id for member in old.members}
+    survivor = old.wait_leader()
+    ids = {member.member_id for member in old.members}
     header = old.kv(survivor).Put(PutRequest(key=b"k", value=b"v"), timeout=30).header
     followers = [member for member in old.members if member is not survivor]
     for member in followers:

@@ -21,7 +21,8 @@ main()
 
 
 def test_backup_and_check_jobs_run_on_request(tmp_path: Path) -> None:
-    folder, copies = tmp_path / "backups", tmp_path / "copies"
+    folder = tmp_path / "backups"
+    copies = tmp_path / "copies"
     copies.mkdir()
     with Cluster(3, tmp_path) as cluster:
         cluster.wait_leader()

@@ -80,7 +80,8 @@ async def same_everywhere(first: str, others: list[str], revisions: list[int]) -
 def test_data_is_unchanged_after_a_round_trip_from_etcd_to_kvstore_and_back(
     make_cluster: MakeCluster, tmp_path: Path, keys: int
 ) -> None:
-    first_file, second_file = tmp_path / "first.db", tmp_path / "second.db"
+    first_file = tmp_path / "first.db"
+    second_file = tmp_path / "second.db"
     ours = make_cluster(3)
     with Etcd(tmp_path / "first") as first:
         asyncio.run(fill(first.client_url, keys, seed=keys))
@@ -98,7 +99,8 @@ def test_data_is_unchanged_after_a_round_trip_from_etcd_to_kvstore_and_back(
 
         etcdctl(urls[0], "snapshot", "save", str(second_file))
         print(f"ours: {etcdutl('snapshot', 'status', str(second_file))}")
-        before, after = database(first_file), database(second_file)
+        before = database(first_file)
+        after = database(second_file)
         assert after[b"key"] == before[b"key"]
         assert after[b"lease"] == before[b"lease"]
         same_users(before, after)
@@ -167,7 +169,8 @@ def _without_header(text: str) -> str:
 def test_users_and_roles_survive_a_round_trip(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """Passwords, roles and permissions are enforced identically by etcd, by kvstore and by the restored etcd."""
     save = ["--user=root:secret", "snapshot", "save"]
-    first_file, second_file = tmp_path / "first.db", tmp_path / "second.db"
+    first_file = tmp_path / "first.db"
+    second_file = tmp_path / "second.db"
     with Etcd(tmp_path / "first") as first:
         etcdctl(first.client_url, "put", "k1", "v1")
         add_users(first.client_url)
@@ -181,7 +184,8 @@ def test_users_and_roles_survive_a_round_trip(make_cluster: MakeCluster, tmp_pat
     denied = etcdctl(url, "--user=bob:builder", "snapshot", "save", str(second_file), check=False)
     assert "etcdserver: permission denied" in denied.stderr  # the wording of etcd after 3.5.1
     etcdctl(url, *save, str(second_file))
-    before, after = database(first_file), database(second_file)
+    before = database(first_file)
+    after = database(second_file)
     same_users(before, after)
     etcdutl("snapshot", "restore", str(second_file), "--data-dir", str(tmp_path / "second"))
     with Etcd(tmp_path / "second", user="root:secret") as second:
@@ -215,7 +219,8 @@ def test_restore_accepts_a_copy_of_a_running_etcds_database(make_cluster: MakeCl
 def test_etcd_3_4_restores_a_kvstore_snapshot(small: Cluster, tmp_path: Path) -> None:
     if not ETCD_34.exists() or not ETCDCTL_34.exists():
         pytest.skip("etcd 3.4 is not installed (Debian packages etcd-server, etcd-client)")
-    url, file = small.members[0].client_url, tmp_path / "file.db"
+    url = small.members[0].client_url
+    file = tmp_path / "file.db"
     etcdctl(url, "snapshot", "save", str(file), program=ETCDCTL_34)
     etcdctl(url, "snapshot", "restore", str(file), "--data-dir", str(tmp_path / "old"), program=ETCDCTL_34)
     with Etcd(tmp_path / "old", ETCD_34) as old:
@@ -230,7 +235,9 @@ def test_snapshots_are_exchanged_with_etcd_3_6_or_newer(
 ) -> None:
     """Restores work in both directions. Unlike etcd 3.5, these versions need the file's storage version."""
     etcd, ctl, utl = (Path(ETCD_NEWER, name) for name in ("etcd", "etcdctl", "etcdutl"))
-    url, first_file, second_file = small.members[0].client_url, tmp_path / "first.db", tmp_path / "second.db"
+    url = small.members[0].client_url
+    first_file = tmp_path / "first.db"
+    second_file = tmp_path / "second.db"
     etcdctl(url, "snapshot", "save", str(first_file), program=ctl)
     assert json.loads(etcdutl("snapshot", "status", str(first_file), "-w", "json", program=utl))["version"] == "3.6.0"
     etcdutl("snapshot", "restore", str(first_file), "--data-dir", str(tmp_path / "new"), program=utl)
@@ -348,7 +355,9 @@ def test_member_killed_while_it_sends_a_snapshot_leaves_no_file_behind(small: Cl
 def test_kvctl_killed_during_snapshot_save_leaves_the_old_file_intact(small: Cluster, tmp_path: Path) -> None:
     """FILE is never partly written. The kill leaves FILE.part behind, and the next save replaces that."""
     (member,) = small.members
-    url, file, part = member.client_url, tmp_path / "file.db", tmp_path / "file.db.part"
+    url = member.client_url
+    file = tmp_path / "file.db"
+    part = tmp_path / "file.db.part"
     save = [
         sys.executable,
         "-c",

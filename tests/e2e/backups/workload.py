@@ -42,7 +42,8 @@ class Load:
 
     async def _write(self) -> None:
         number = next(self._numbers)
-        key, value = b"keys/%d" % (number % 50), b"%d" % number * (2000 if number % 31 == 0 else 1)
+        key = b"keys/%d" % (number % 50)
+        value = b"%d" % number * (2000 if number % 31 == 0 else 1)
         revision = (await self.client.put(key, value)).header.revision
         self.acknowledged[revision] = (key, value, time.monotonic())
         if number % 7 == 0:

@@ -114,7 +114,8 @@ def test_start_fails_if_the_name_is_not_in_the_initial_cluster(make_cluster: Mak
 
 
 def test_start_fails_if_another_process_uses_the_data_directory(make_cluster: MakeCluster) -> None:
-    first, second = make_cluster(1), make_cluster(1)
+    first = make_cluster(1)
+    second = make_cluster(1)
     with first:
         [member] = second.members
         member.arguments.append(f"--data-dir={first.members[0].data_dir}")

@@ -124,7 +124,9 @@ def test_ctrl_c_stops_all_members(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_during_the_tour_stops_the_running_command(tmp_path: Path) -> None:
-    log, hanging, pid = tmp_path / "out", tmp_path / "kvctl", tmp_path / "pid"
+    log = tmp_path / "out"
+    hanging = tmp_path / "kvctl"
+    pid = tmp_path / "pid"
     hanging.write_text(f"#!/bin/sh\necho $$ > {pid}\nexec sleep 100\n")
     hanging.chmod(0o755)
     replace = f"import kvstore.cli.tour as t, runpy; t.kvctl_command = lambda: {str(hanging)!r}"

@@ -31,7 +31,8 @@ class Recorder:
         number = 0
         while not self._stopping.is_set():
             number += 1
-            key, value = f"{self._name}/{number:06}".encode(), f"value {number}".encode()
+            key = f"{self._name}/{number:06}".encode()
+            value = f"value {number}".encode()
             member = self._cluster.members[number % len(self._cluster.members)]
             try:
                 self._cluster.kv(member).Put(rpc_pb2.PutRequest(key=key, value=value), timeout=1)

@@ -39,7 +39,8 @@ def read_all(cluster: Cluster, member: Member, serializable: bool) -> dict[bytes
     """Read every key under PREFIX from this member."""
     kv = cluster.kv(member)
     found: dict[bytes, bytes] = {}
-    key, end = PREFIX, PREFIX[:-1] + bytes([PREFIX[-1] + 1])
+    key = PREFIX
+    end = PREFIX[:-1] + bytes([PREFIX[-1] + 1])
     while True:
         request = rpc_pb2.RangeRequest(key=key, range_end=end, limit=PAGE, serializable=serializable)
         response = kv.Range(request, timeout=30)

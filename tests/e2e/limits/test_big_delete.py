@@ -36,7 +36,8 @@ def load(cluster: Cluster, leader: Member, keys: int) -> None:
         txn = rpc_pb2.TxnRequest()
         for number in range(start, min(start + KEYS_PER_TXN, keys)):
             put = txn.success.add().request_put
-            put.key, put.value = b"big/%07d" % number, b"value"
+            put.key = b"big/%07d" % number
+            put.value = b"value"
         waiting.append(kv.Txn.future(txn, timeout=60))
         if len(waiting) == TXNS_IN_FLIGHT:
             waiting.pop(0).result()
@@ -145,7 +146,8 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
         assert deleted == keys
         assert not writers.errors
         for member in cluster.members:
-            status, old = member.status(), before[member]
+            status = member.status()
+            old = before[member]
             assert status is not None
             assert old is not None
             assert (status.raftTerm, status.leader) == (old.raftTerm, old.leader), f"{member}: an election"

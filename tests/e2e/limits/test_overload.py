@@ -33,7 +33,8 @@ class Keeper:
     """Keeps a short lease alive during the flood of requests."""
 
     def __init__(self, member: Member) -> None:
-        self.renewed, self._stop = 0, threading.Event()
+        self.renewed = 0
+        self._stop = threading.Event()
         self._stub = rpc_pb2_grpc.LeaseStub(member.channel)
         self._stub.LeaseGrant(pb.LeaseGrantRequest(ID=LEASE, TTL=10), timeout=30)
         self._thread = threading.Thread(target=self._run, daemon=True)

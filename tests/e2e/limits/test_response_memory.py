@@ -41,7 +41,8 @@ def stall(member: Member, method: str, request: Message, count: int, flags: int)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux applies RLIMIT_DATA to all allocations")
 def test_a_member_survives_requests_for_more_than_its_memory(tmp_path: Path) -> None:
     with Cluster(1, tmp_path, program=[sys.executable, "-c", LIMITED, "serve"]) as cluster, ExitStack() as stalled:
-        member, kv = cluster.wait_leader(), cluster.kv()
+        member = cluster.wait_leader()
+        kv = cluster.kv()
         for number in range(10):
             kv.Put(pb.PutRequest(key=b"k%d" % number, value=VALUE), timeout=60)
         everything = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l"))

@@ -499,9 +499,11 @@ async def check_nothing_is_lost(a: Client) -> None:
     assert (await a.get("a/charges")).kvs[0].value == b"1"
     assert (await a.publish("a.orders", "again", id="0")).repeated
     async with a.consume("a.group") as messages, a.subscribe("a.ordered") as changes:
-        group, ordered = aiter(messages), aiter(changes)
+        group = aiter(messages)
+        ordered = aiter(changes)
         for value in UNREAD:
-            message, change = await anext(group), await anext(ordered)
+            message = await anext(group)
+            change = await anext(ordered)
             assert (message.value, change.event.kv.value) == (value, value)
             assert await messages.done(message)
             assert await changes.done(change)

@@ -161,7 +161,8 @@ def remove(cluster: Cluster, leaves: Member) -> None:
 
 def transfer(cluster: Cluster, to: Member) -> float:
     """Transfer leadership to the member `to`, and return the time of the request."""
-    to_id, moved = to.member_id, time.monotonic()
+    to_id = to.member_id
+    moved = time.monotonic()
     cluster.move_leader(to)
     assert wait_for(cluster.leader, "a leader").member_id == to_id
     return moved

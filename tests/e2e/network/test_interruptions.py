@@ -303,10 +303,8 @@ async def is_suspended(client, id_):
 
 def working(name, *methods, is_workflow=False):
     async def kind(cell):
-        app, ran = (
-            App(cell.relay.at, timeout=CALL_SECONDS, dial_timeout=CALL_SECONDS, task_defaults={"queue": cell.name}),
-            [],
-        )
+        app = App(cell.relay.at, timeout=CALL_SECONDS, dial_timeout=CALL_SECONDS, task_defaults={"queue": cell.name})
+        ran = []
 
         async def effect(number):
             ran.append(number)
@@ -383,7 +381,8 @@ async def test_no_interruption_loses_or_repeats_anything(tmp_path):
                 failures.append(f"{kind.__name__} of {user}, {way} at {moment}: {traceback.format_exc()}")
 
     chosen = CELLS if tries_all() else CELLS[::SAMPLED]
-    cells, failures = iter(chosen), []
+    cells = iter(chosen)
+    failures = []
     with Cluster(1, tmp_path) as cluster:
         async with Client(target := cluster.members[0].target, timeout=CALL_SECONDS) as direct:
             for number in range(3):

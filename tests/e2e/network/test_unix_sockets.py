@@ -40,7 +40,8 @@ def _run(*command: str) -> str:
 @pytest.mark.parametrize("front", ["native", "grpcio"])
 async def test_clients_connect_through_a_unix_socket(tmp_path_factory: pytest.TempPathFactory, front: str) -> None:
     folder = tmp_path_factory.mktemp("unix")
-    path, pages = folder / "s", folder / "http"
+    path = folder / "s"
+    pages = folder / "http"
     url = f"unix://{path}"
     cluster = Cluster(1, folder, flags=[f"--rpc={front}", f"--listen-client-http-urls=unix://{pages}"])
     [member] = cluster.members

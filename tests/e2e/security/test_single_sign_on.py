@@ -61,7 +61,9 @@ async def sign_in_with(issuer: LocalIssuer | KubernetesIssuer, make_cluster: Mak
     flags += [f"--oidc-discovery-token-file={issuer.token_file}", "--oidc-header=X-Forwarded-Access-Token"]
     cluster = make_cluster(1, flags=[*flags, "--oidc-clock-skew=0s", "--log-level=debug"])
     cluster.start()
-    member, file, used = cluster.members[0], folder / "token", []
+    member = cluster.members[0]
+    file = folder / "token"
+    used = []
 
     def write(token: str) -> str:
         used.append(token)
@@ -98,7 +100,9 @@ async def sign_in_with(issuer: LocalIssuer | KubernetesIssuer, make_cluster: Mak
     assert put.stdout == "OK\n", put.stderr
 
     url = f"kvstore://{member.target}?token-file={file}"
-    app, started, may_finish = App(url), [], asyncio.Event()
+    app = App(url)
+    started = []
+    may_finish = asyncio.Event()
 
     @app.task(name="slow")
     async def slow(number: int) -> int:

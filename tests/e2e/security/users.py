@@ -3,7 +3,9 @@
 from kvstore.client import Client
 from tests.support.cluster import Cluster, Member
 
-ROOT, ANN, VALUE = "canary-root-password", "canary-ann-password", "canary-value"
+ROOT = "canary-root-password"
+ANN = "canary-ann-password"
+VALUE = "canary-value"
 
 
 async def set_up(cluster: Cluster) -> None:

@@ -83,7 +83,8 @@ def workload() -> list[Request]:
     """
     requests: list[Request] = []
     live: set[bytes] = set()
-    revision, compacted = 1, 0
+    revision = 1
+    compacted = 0
     for number in range(REQUESTS):
         key = b"k%d" % (number * 5 % KEYS)
         value = b"value %d " % number * 5
@@ -91,16 +92,20 @@ def workload() -> list[Request]:
         message: Message
         if number % 14 == 13:
             compacted = revision - 4
-            op, message = Op.COMPACTION, CompactionRequest(revision=compacted)
+            op = Op.COMPACTION
+            message = CompactionRequest(revision=compacted)
         elif number % 10 == 9:
             changes = [(one, None) for one in sorted(live) if b"k3" <= one < b"k6"]
-            op, message = Op.DELETE_RANGE, DeleteRangeRequest(key=b"k3", range_end=b"k6")
+            op = Op.DELETE_RANGE
+            message = DeleteRangeRequest(key=b"k3", range_end=b"k6")
         elif number % 4 == 3 and key in live:
             changes = [(key, None)]
-            op, message = Op.DELETE_RANGE, DeleteRangeRequest(key=key)
+            op = Op.DELETE_RANGE
+            message = DeleteRangeRequest(key=key)
         else:
             changes = [(key, value)]
-            op, message = Op.PUT, PutRequest(key=key, value=value)
+            op = Op.PUT
+            message = PutRequest(key=key, value=value)
         assert changes or op is Op.COMPACTION
         revision += bool(changes)
         if op is Op.PUT:
@@ -129,7 +134,8 @@ class Steps:
 
     @contextmanager
     def during(self, phase: str) -> Iterator[None]:
-        outer, self.phase = self.phase, phase
+        outer = self.phase
+        self.phase = phase
         yield
         self.phase = outer
 
@@ -267,7 +273,10 @@ class CrashStorage(SegmentedStorage):
 
 def crash_in_the_store(steps: Steps) -> None:
     """Patch the store's methods to count as steps, since RocksDB has no file system interface to substitute."""
-    open_engine, write, flush, write_identity = Engine.__init__, Engine.write, Engine.flush, directory.write_identity
+    open_engine = Engine.__init__
+    write = Engine.write
+    flush = Engine.flush
+    write_identity = directory.write_identity
 
     def crash_open(self: Engine, path: Path) -> None:
         with steps.step("store: open"):

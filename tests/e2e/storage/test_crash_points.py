@@ -152,7 +152,8 @@ def told(folder: Path) -> Told:
         if kind == "sent":
             sent = int(number) + 1
         else:
-            done, term = int(number) + 1, int(answer[1])
+            done = int(number) + 1
+            term = int(answer[1])
             assert int(answer[0]) == HISTORY[int(number)].revision, f"request {number} was acknowledged as {line!r}"
     return Told(sent, done, term)
 
@@ -178,7 +179,9 @@ async def reference(path: Path) -> list[int]:
 
 def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash: int) -> None:
     """Check the log and the store as they are on disk, before the member starts."""
-    storage, store, hard_state = member.storage, member.store, member.loaded.hard_state
+    storage = member.storage
+    store = member.store
+    hard_state = member.loaded.hard_state
     assert storage.first_index - 1 <= store.applied_index <= storage.last_index
     # The commit index is saved only with the next entry, so a compaction can pass it. The applied index then counts.
     assert hard_state.commit <= storage.last_index
@@ -386,7 +389,8 @@ def test_member_recovers_from_a_second_kill_at_every_step_of_its_recovery(childr
 # System calls of RocksDB's background thread, which only strace can intercept, as (file, call, occurrence). The file
 # numbers are those that RocksDB uses after the first start and one flush. Each occurrence is higher than the number of
 # such calls that any other thread makes on the file.
-TABLE, MANIFEST = "000010.sst", "MANIFEST-000005"
+TABLE = "000010.sst"
+MANIFEST = "MANIFEST-000005"
 TABLE_CALLS = [(TABLE, call, 1) for call in ("openat", "write", "fdatasync", "close")]
 MANIFEST_CALLS = [(MANIFEST, "write", 7), (MANIFEST, "write", 8), (MANIFEST, "fdatasync", 3)]
 

@@ -64,7 +64,9 @@ class World:
 
 
 async def prepare(path: Path) -> World:
-    base, leader, follower = path / "base", path / "leader", path / "follower"
+    base = path / "base"
+    leader = path / "leader"
+    follower = path / "follower"
     member = await opened(base)
     first = entries(1, OLD, 1)
     member.storage.save(HardState(1, 0, OLD), first, True)
@@ -147,7 +149,8 @@ async def check(folder: Path, world: World) -> str:
     """Open the data directory of a killed process, check it, and return which state it holds: "old" or "new"."""
     member = await opened(folder)
     try:
-        storage, store = member.storage, member.store
+        storage = member.storage
+        store = member.store
         names = sorted(path.name for path in (folder / "data").iterdir())
         if store.applied_index != NEW and f"state-{NEW}.part" in names:
             names.remove(f"state-{NEW}.part")  # kept so that the next transfer can resume
@@ -232,7 +235,8 @@ def test_snapshot_files_are_synced_before_current_points_to_them(children: Child
     names = [name for name, _ in children.steps("receive", world.follower)]
     part = f"state-{NEW}.part"
     files = [sha256(path.read_bytes()).hexdigest() for path in (world.follower / SNAPSHOT).iterdir()]
-    renamed, swing = names.index(f"rename data/{part}"), names.index("replace data/CURRENT.new")
+    renamed = names.index(f"rename data/{part}")
+    swing = names.index("replace data/CURRENT.new")
     written = max(at for at, name in enumerate(names) if name.startswith(f"pwrite data/{part}/"))
     assert written < renamed
     for file in files:

@@ -48,7 +48,8 @@ class Load:
         number = 0
         while not self._stopping.is_set():
             number += 1
-            key, value = b"load/%d/%d/%06d" % (self._name, client, number), self._value + b"%d" % number
+            key = b"load/%d/%d/%06d" % (self._name, client, number)
+            value = self._value + b"%d" % number
             member = self._members[number % len(self._members)]
             try:
                 self._cluster.kv(member).Put(rpc_pb2.PutRequest(key=key, value=value), timeout=5)

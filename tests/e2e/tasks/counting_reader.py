@@ -15,7 +15,8 @@ from kvstore.client import Client, txn
 async def main(endpoints: str) -> None:
     async with Client(endpoints, timeout=60, dial_timeout=60) as client, client.consume("count", ttl=5) as messages:
         async for message in messages:
-            key, number = message.key.decode(), int(message.value)
+            key = message.key.decode()
+            number = int(message.value)
             now = txn.put(f"read/{key}", str(number))
             done = await messages.done(message, [now], [txn.version(now.key).equals(number)])
             if not done and messages.has(message):

@@ -57,7 +57,8 @@ async def test_sums_are_exact_although_workers_and_leaders_are_killed(make_clust
 
         async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:
             await client.set_subscription("tally", topic="numbers", retries=1000, backoff=0.1)
-            running, killed_at = [start(), start()], []
+            running = [start(), start()]
+            killed_at = []
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(produce(client, kind, total))

@@ -79,7 +79,9 @@ async def submit(app: App, numbers: range) -> None:
 async def break_things(cluster: Cluster, workers: Workers, app: App) -> int:
     """Kill workers and leaders until all tasks have completed. Return the number of leaders killed."""
     rng = random.Random(TASKS)
-    leaders, next_worker, next_leader = 0, time.monotonic() + 2, time.monotonic() + 4
+    leaders = 0
+    next_worker = time.monotonic() + 2
+    next_leader = time.monotonic() + 4
     down: Member | None = None
     while True:
         await asyncio.sleep(0.2)

@@ -71,7 +71,8 @@ async def break_things(cluster: Cluster, readers: Readers, client: Client, total
     `kills` is (number of consumer kills, number of leader kills).
     """
     rng = random.Random(total)
-    leaders, read = 0, 0
+    leaders = 0
+    read = 0
     down: Member | None = None
     while read < total:
         await asyncio.sleep(0.1)

@@ -283,7 +283,8 @@ async def test_worker_keeps_its_lease_while_the_gil_is_held_but_loses_it_when_su
 ) -> None:
     certificates = Certificates(tmp_path)
     with Cluster(1, tmp_path / "cluster", tls=certificates, flags=["--bcrypt-cost=4"]) as cluster:
-        url, pair = cluster.members[0].client_url, certificates.client
+        url = cluster.members[0].client_url
+        pair = certificates.client
         tls = ChannelTls(ca_file=certificates.ca, cert_file=pair.cert, key_file=pair.key)
         async with Client(url, tls=tls) as client:
             await client.auth.user_add("root", "root")

@@ -142,7 +142,8 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
 
         def read_next(value: bytes) -> None:
             with client.subscribe("ordered", topic="t") as changes, client.consume("group", topic="t") as messages:
-                change, message = next(iter(changes)), next(iter(messages))
+                change = next(iter(changes))
+                message = next(iter(messages))
                 assert (change.event.kv.value, message.value) == (value, value)
                 assert changes.done(change)
                 assert messages.done(message)

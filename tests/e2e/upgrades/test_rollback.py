@@ -40,7 +40,8 @@ async def order(number: int) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
-    orders, is_ordering = 0, True
+    orders = 0
+    is_ordering = True
 
     async def produce():
         nonlocal orders
@@ -75,9 +76,12 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
     with old_cluster(make_cluster, "62fce67") as cluster:
         old = cluster.members[0].wrapper
         async with App(cluster.endpoints, timeout=60, dial_timeout=60, task_defaults={"retries": 100}) as app:
-            client, task, run = app.client, app.task(note), app.workflow(order)
+            client = app.client
+            task = app.task(note)
+            run = app.workflow(order)
             async with working(app), asyncio.TaskGroup() as group:
-                producer, consumer = group.create_task(produce()), group.create_task(consume())
+                producer = group.create_task(produce())
+                consumer = group.create_task(consume())
                 await roll(HELD, "upgraded under the hold")
                 end = time.monotonic() + SERVING_SECONDS
                 await until(lambda: time.monotonic() > end, timeout=2 * SERVING_SECONDS)

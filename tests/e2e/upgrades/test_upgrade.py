@@ -29,7 +29,8 @@ class Load:
     async def write(self) -> None:
         while True:
             number = len(self.written) + len(self.unknown)
-            key, value = b"load/%06d" % number, b"%d" % number
+            key = b"load/%06d" % number
+            value = b"%d" % number
             try:
                 await self._client.put(key, value)
             except errors.Unavailable as error:

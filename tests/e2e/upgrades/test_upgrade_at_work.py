@@ -27,7 +27,9 @@ PROGRAMS = (["kvstore", "worker", "counting_app:app", "--endpoints"], ["counting
 
 class Load:
     def __init__(self, client):
-        self.client, self.rounds, self.is_over = client, 0, False
+        self.client = client
+        self.rounds = 0
+        self.is_over = False
 
     async def run(self):
         while not self.is_over:

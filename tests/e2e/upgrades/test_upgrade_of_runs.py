@@ -51,7 +51,8 @@ async def settled(client, workers):
 
 @pytest.mark.timeout(600)
 async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_workers(make_cluster):
-    old, new = build_of(commit_of(RELEASED)), Path(__file__).parents[3]
+    old = build_of(commit_of(RELEASED))
+    new = Path(__file__).parents[3]
     tasks = [function.task(*args) for function, *args in islice(cycle(CALLS), RUNS)]
     with old_cluster(make_cluster, RELEASED) as cluster:
         async with Client(cluster.endpoints, timeout=60, dial_timeout=60) as client:

@@ -75,7 +75,8 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.targets) - set(NAMES):
         parser.error(f"{', '.join(sorted(unknown))}: the targets are {', '.join(NAMES)}")
-    folders, digest = [Path("build/fuzz", name) for name in options.targets or NAMES], code_digest()
+    folders = [Path("build/fuzz", name) for name in options.targets or NAMES]
+    digest = code_digest()
     print("| target | commit | minutes | inputs | corpus | lines reached | findings |\n|---|---|--:|--:|--:|--:|--:|")
     for folder in folders:
         prepare(folder, digest)

@@ -48,7 +48,8 @@ class _Inline(ThreadPoolExecutor):
 
 def run(work: Coroutine[Any, Any, T]) -> T:
     """Run `work` on a new loop. Fails if it leaves a task behind, or if an error is logged instead of being raised."""
-    loop, handler = asyncio.new_event_loop(), BufferingHandler(1000)
+    loop = asyncio.new_event_loop()
+    handler = BufferingHandler(1000)
     loop.set_default_executor(_Inline())
     handler.setLevel(logging.ERROR)
     logging.root.addHandler(handler)

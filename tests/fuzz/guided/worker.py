@@ -127,7 +127,8 @@ class Worker:
             self.check(seed)
         ours = [one for one in self.functions() if one.__module__.startswith(("kvstore.", "raft."))]
         lines = {line for function in ours for line in _lines(function.__code__)}
-        files, missed = {file for file, _ in lines}, set(lines)
+        files = {file for file, _ in lines}
+        missed = set(lines)
 
         def trace(frame: FrameType, event: str, _: object) -> Any:
             missed.discard((frame.f_code.co_filename, frame.f_lineno))

@@ -48,7 +48,8 @@ def _check(key: str, calls: list[Call]) -> list[str]:
                 complaints.append(f"{key}: two additions to {call.value - call.asked}: {other} {call}")
     told = sorted((call for call in calls if call.ok), key=lambda call: call.returned)
     for call in told:
-        low, high = certain.before(call.invoked), possible.until(call.returned)
+        low = certain.before(call.invoked)
+        high = possible.until(call.returned)
         if not low <= call.value <= high:
             complaints.append(f"{key}: {call.value} is not in {low}..{high}: {call}")
     highest = list(accumulate((call.value for call in told), max))

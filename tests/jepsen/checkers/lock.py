@@ -84,10 +84,12 @@ def check_exclusion(calls: list[Call]) -> list[str]:
     complaints: list[str] = []
     for name, found in sorted(spans.items()):
         found.sort(key=lambda span: span[0])
-        end, holder = 0, None
+        end = 0
+        holder = None
         for begin, until, lock in found:
             if begin < end:
                 complaints.append(f"{name}: held until {end} by {holder}, from {begin} on by {lock}")
             if until > end:
-                end, holder = until, lock
+                end = until
+                holder = lock
     return complaints if spans else ["nobody has ever held a lock"]

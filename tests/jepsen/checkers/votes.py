@@ -19,7 +19,9 @@ from dataclasses import dataclass
 
 from raft.storage.dump import LogImage
 
-VOTED, CANDIDATE, LEADER = "voted for n", "became candidate", "became leader"
+VOTED = "voted for n"
+CANDIDATE = "became candidate"
+LEADER = "became leader"
 
 
 @dataclass
@@ -40,7 +42,9 @@ def check_votes(voters: list[Voter]) -> list[str]:
                 votes = {(one, term): vote for (one, term), vote in votes.items() if one in leaders[term]}
                 continue
             event = json.loads(line)
-            node, term, fact = event["node"], event["term"], event["fact"]
+            node = event["node"]
+            term = event["term"]
+            fact = event["fact"]
             if fact == LEADER:
                 leaders[term].add(node)
             elif fact == CANDIDATE or fact.startswith(VOTED):

@@ -67,7 +67,8 @@ def check_workflows(calls: list[Call]) -> list[str]:
 
 def _check_family(ends: Ends, id_: str, signals: list[int]) -> Iterator[str]:
     """Check a run and its child."""
-    shape, child = Shape.of(int(id_)), id_ + CHILD
+    shape = Shape.of(int(id_))
+    child = id_ + CHILD
     for key in filter(None, [sent_key(id_, value) for value in signals]):
         if key not in ends.keys:
             yield f"{key} is missing, although its signal was acknowledged"
@@ -131,7 +132,8 @@ def summary(calls: list[Call], lines: list[dict[str, Any]]) -> str:
     repeated = sum(len(amounts) - amounts.count(0) > 1 for amounts in ends.amounts.values())
     retried = sum(0 in amounts for amounts in ends.amounts.values())
     of_workers = [line for line in lines if line["process"] == WORKERS]
-    injected, hit = Counter(one["f"] for one in of_workers), Counter(one["f"] for one in of_workers if one["value"])
+    injected = Counter(one["f"] for one in of_workers)
+    hit = Counter(one["f"] for one in of_workers if one["value"])
     # A run cannot finish before its last signal, so a fault between two of its signals has certainly met it unfinished.
     first = {call.key: call.returned for call in starts if call.asked}
     spans = [(first[call.key], call.invoked) for call in signals if call.asked == LAST_SIGNAL and call.key in first]

@@ -14,7 +14,8 @@ from tests.jepsen.packets import Flight, Link, Links, flights
 
 # The number and size of the datagrams per link. On a duplicating link, the chance that so many arrive without a
 # duplicate is 1 in 10^6.
-COUNT, SIZE = 40, 500
+COUNT = 40
+SIZE = 500
 ARRIVAL_SECONDS = 3.0
 
 

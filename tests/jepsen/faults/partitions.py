@@ -179,7 +179,8 @@ class ClientsCut(Fault):
         return f"clients-{self.victim.name}"
 
     def bites(self) -> str:
-        network, members = self.system.network, self.system.cluster.members
+        network = self.system.network
+        members = self.system.cluster.members
         between = set(permutations(self.system.names, 2)) - set(network.delivered(self.system.names))
         reached = {one.name for one in members if network.connects("clients", one.name, one.client_port) != "silence"}
         expected = set(self.system.names) - {self.victim.name}

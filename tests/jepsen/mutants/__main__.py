@@ -21,9 +21,11 @@ from tests.jepsen.report import SERVER_CODE, commit
 FOLDER = ROOT / "build" / "jepsen"
 RESULTS = FOLDER / "mutants.json"
 DOCUMENT = ROOT / "docs/internals/fault-injection.md"
-BEGIN, END = "<!-- mutants: made by `make jepsen-mutants ARGS=--table` -->", "<!-- end of mutants -->"
+BEGIN = "<!-- mutants: made by `make jepsen-mutants ARGS=--table` -->"
+END = "<!-- end of mutants -->"
 CODE = (*SERVER_CODE, "tests/jepsen", "tests/support", "tests/sim/mutants")  # the code that a result depends on
-LACKING, CANNOT = 2, 3
+LACKING = 2
+CANNOT = 3
 
 
 def table(known: dict[str, Found]) -> str:
@@ -67,7 +69,8 @@ def main(arguments: list[str]) -> int:
     if why := missing(NETNS, probe()):
         print(f"SKIPPED   backend netns: {why}")
         return CANNOT
-    seen, unsound = 0, []
+    seen = 0
+    unsound = []
     for case in cases:
         if case.name not in known:
             known[case.name] = check(case, FOLDER / "mutants" / case.name)

@@ -66,7 +66,9 @@ def read_case(path: Path) -> Case:
     fields = tomllib.loads(path.read_text())
     also = [edit for name in fields.pop("also", []) for edit in load(SIMULATOR / f"{name}.toml").edits]
     edits = (*also, *(Edit(**edit) for edit in fields.pop("edit", [])))
-    bug, nemeses, workload = fields.pop("bug"), tuple(fields.pop("nemesis")), fields.pop("workload")
+    bug = fields.pop("bug")
+    nemeses = tuple(fields.pop("nemesis"))
+    workload = fields.pop("workload")
     options = Options(workload, nemeses, seconds=SECONDS, members=MEMBERS)
     assert not fields, f"{path.name}: unknown: {', '.join(fields)}"
     return Case(path.stem, bug, edits, options)

@@ -35,7 +35,8 @@ class Append(Workload):
         lists = {key: json.loads(found[0].value) if found else [] for key, found in kvs.items()}
         done = _apply(steps, lists)
         written = sorted({key for what, key, _ in steps if what == "append"})
-        revision, more = answer.header.revision, {}
+        revision = answer.header.revision
+        more = {}
         if written:
             compare = [
                 kv_compare(key.encode(), mod_revision=found[0].mod_revision if found else 0)

@@ -163,7 +163,9 @@ class Workload:
 def kv_compare(key: bytes, *, value: bytes | None = None, mod_revision: int = 0) -> rpc_pb2.Compare:
     compare = rpc_pb2.Compare(key=key, result=rpc_pb2.Compare.EQUAL)
     if value is not None:
-        compare.target, compare.value = rpc_pb2.Compare.VALUE, value
+        compare.target = rpc_pb2.Compare.VALUE
+        compare.value = value
     else:
-        compare.target, compare.mod_revision = rpc_pb2.Compare.MOD, mod_revision
+        compare.target = rpc_pb2.Compare.MOD
+        compare.mod_revision = mod_revision
     return compare

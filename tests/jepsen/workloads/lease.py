@@ -40,7 +40,8 @@ class Lease(Workload):
             await client.record("read", key, None, self._read(client, key))
 
     async def _hold(self, client: Client, rng: random.Random, stopping: asyncio.Event) -> None:
-        lease, ttl = next(self.values), rng.randint(*TTL_SECONDS)
+        lease = next(self.values)
+        ttl = rng.randint(*TTL_SECONDS)
         self.begun += 1
         granted = await client.record("grant", str(lease), ttl, self._grant(client, lease, ttl))
         if granted is None:

@@ -18,7 +18,8 @@ class Register(Workload):
         self._last: dict[str, str] = {}  # the latest value seen for each key, so that a cas often succeeds
 
     async def one(self, client: Client, rng: random.Random) -> None:
-        key, value = self.key(rng), str(next(self.values))
+        key = self.key(rng)
+        value = str(next(self.values))
         f = rng.choices(["read", "write", "cas"], weights=[40, 30, 30])[0]
         if f == "cas" and key in self._last:
             expected = self._last[key]

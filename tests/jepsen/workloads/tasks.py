@@ -89,7 +89,8 @@ class Tasks(Workload):
         answer = await client.get(PREFIX, prefix=True)
         keys = {kv.key.decode().removeprefix(PREFIX): [kv.value.decode(), kv.version] for kv in answer.kvs}
         found: dict[str, Any] = {}
-        after, more = "", True
+        after = ""
+        more = True
         while more:
             page, after = await client.tasks.find(after=after, limit=PAGE)
             found |= {one.id: [one.state, one.result.decode(), keys.pop(one.id, None)] for one in page}

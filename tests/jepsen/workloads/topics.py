@@ -39,7 +39,8 @@ class Topics(Workload):
         if rng.random() < 0.1:
             await client.record("holders", "", None, self._holders(client.ours))
         elif self._published - min(map(len, self._seen.values())) < AHEAD_MAX:
-            number, key = str(next(self.values)), str(rng.randrange(KEYS))
+            number = str(next(self.values))
+            key = str(rng.randrange(KEYS))
             done = await client.record("publish", number, key, self._publish(client.ours, number, key))
             self._published += done is not None
         else:
@@ -97,7 +98,8 @@ class Topics(Workload):
 
     def _effect(self, kind: str, message: Message) -> txn.AnyRequest:
         self._seen[kind].add(message.value)
-        key, revision = f"{PREFIX}{kind}/{message.value.decode()}", message.change.revision
+        key = f"{PREFIX}{kind}/{message.value.decode()}"
+        revision = message.change.revision
         return txn.increment(key, revision, ttl=10**6) if revision % 2 else txn.put(key, str(revision))
 
     async def final(self, client: Client) -> bool:

@@ -22,7 +22,8 @@ class Ttl(Workload):
 
     async def one(self, client: Client, rng: random.Random) -> None:
         if not self._recent or rng.random() < WRITES:
-            key, ttl = f"{PREFIX}{next(self.values):07}", round(rng.uniform(*TTL_SECONDS), 3)
+            key = f"{PREFIX}{next(self.values):07}"
+            ttl = round(rng.uniform(*TTL_SECONDS), 3)
             await client.record("put-ttl", key, ttl, self._put(client, key, ttl))
             self._recent.append(key)
         else:

@@ -45,7 +45,8 @@ class Watch(Workload):
             self._compacts = time.monotonic()
             await client.record("compact", "", self._newest - KEPT, self._compact(client, self._newest - KEPT))
             return
-        key, value = self.key(rng), str(next(self.values))
+        key = self.key(rng)
+        value = str(next(self.values))
         f = rng.choices(["write", "delete", "pair"], weights=[60, 20, 20])[0]
         if f == "write":
             await client.record("write", key, value, self._write(client, key, value))

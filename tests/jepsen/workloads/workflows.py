@@ -87,7 +87,9 @@ class Workflows(Workload):
 
     async def _script(self, client: Client, number: int, rng: random.Random) -> AsyncIterator[float]:
         """Make the calls for one run. It yields the seconds that should pass before its next call."""
-        shape, id_, ours = Shape.of(number), str(number), client.retrying
+        shape = Shape.of(number)
+        id_ = str(number)
+        ours = client.retrying
 
         async def record(f: str, value: Any, call: Awaitable[object]) -> None:
             async def action() -> tuple[Any, int, dict[str, Any]]:
@@ -154,7 +156,8 @@ class Workflows(Workload):
                 return
             if self._stopping.is_set() or time.monotonic() < due:
                 continue
-            fault, path = rng.choice(["kill", "pause"]), held_path(self.folder, worker.pid)
+            fault = rng.choice(["kill", "pause"])
+            path = held_path(self.folder, worker.pid)
             os.kill(worker.pid, signal.SIGSTOP)  # also before a kill, so that the number of its runs stays the same
             writer.line(WORKERS, "info", fault, str(worker.pid), int(path.read_text() or 0) if path.exists() else 0)
             if fault == "kill":
@@ -167,7 +170,8 @@ class Workflows(Workload):
 
     async def final(self, client: Client) -> bool:
         """Wait until all runs have finished or are stuck, then record what they have left behind."""
-        healed, executions = time.time(), self.folder / EXECUTIONS
+        healed = time.time()
+        executions = self.folder / EXECUTIONS
         while await _left(client.retrying) and time.time() < max(healed, executions.stat().st_mtime) + STUCK_SECONDS:
             await asyncio.sleep(POLL_SECONDS)
         self._is_over = True
@@ -177,17 +181,20 @@ class Workflows(Workload):
     async def _ends(self, client: OurClient) -> tuple[Any, int, dict[str, Any]]:
         """Read the runs as [state, result or what else it says], the keys as [value, version], and the executions."""
         runs: dict[str, list[str]] = {}
-        after, more = "", True
+        after = ""
+        more = True
         while more:
             page, after = await client.tasks.find(after=after, limit=PAGE)
             runs |= {one.id: [one.state, one.result.decode() or one.error or one.progress] for one in page}
             more = bool(after)
         keys: dict[str, list[Any]] = {}
-        start, more = PREFIX.encode(), True
+        start = PREFIX.encode()
+        more = True
         while more:
             found = await client.get(start, PREFIX[:-1] + HIGHER, limit=10 * PAGE)
             keys |= {kv.key.decode().removeprefix(PREFIX): [kv.value.decode(), kv.version] for kv in found.kvs}
-            start, more = found.kvs[-1].key + b"\0" if found.kvs else start, found.more
+            start = found.kvs[-1].key + b"\0" if found.kvs else start
+            more = found.more
         executions = (self.folder / EXECUTIONS).read_text().splitlines()
         return {"runs": runs, "keys": keys, "executions": executions}, found.header.revision, {}
 

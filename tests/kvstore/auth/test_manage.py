@@ -73,7 +73,8 @@ REFUSED: list[tuple[Any, Any, KvError]] = [
 
 @pytest.mark.parametrize(("do", "request_", "error"), REFUSED, ids=lambda value: getattr(value, "__name__", None))
 def test_a_refused_request_changes_nothing(changes: AuthChanges, do: Any, request_: Any, error: KvError) -> None:
-    before, rows = changes.table, dict(changes.rows)
+    before = changes.table
+    rows = dict(changes.rows)
     assert do(changes, request_) == error
     assert changes.table is before
     assert changes.rows == rows

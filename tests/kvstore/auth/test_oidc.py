@@ -39,7 +39,8 @@ def tokens_of(**options: Any) -> OidcTokens:
 
 
 def test_token_is_verified_once_and_is_valid_within_the_clock_skew() -> None:
-    tokens, token = tokens_of(), SIGNER.token(nbf=1000, exp=2000, aud="kvstore")
+    tokens = tokens_of()
+    token = SIGNER.token(nbf=1000, exp=2000, aud="kvstore")
     verified = tokens.verdict(token)
     assert isinstance(verified, Verified)
     assert verified.user == f"oidc:{SUBJECT}"
@@ -229,7 +230,8 @@ def test_kvctl_uses_the_identity_of_the_highest_layer(tmp_path: Path) -> None:
         settings = resolve(given, {"XDG_CONFIG_HOME": str(tmp_path), **variables})
         return settings.user, settings.token_file
 
-    file, token = __file__, ("", Path(__file__))
+    file = __file__
+    token = ("", Path(__file__))
     assert identity({}, KVSTORE_URL=f"kvstore://127.0.0.1:1?token-file={file}") == token
     assert identity({"token-file": file}, KVCTL_USER="ann", KVCTL_PASSWORD="x") == token
     assert identity({"token-file": file}, KVSTORE_URL="kvstore://ann:x@127.0.0.1:1") == token
@@ -240,7 +242,9 @@ def test_kvctl_uses_the_identity_of_the_highest_layer(tmp_path: Path) -> None:
 
 
 def test_own_tokens_are_verified_with_any_key_of_the_public_key_file(tmp_path: Path) -> None:
-    keys, public, private = [Signer("").key, Signer("").key], tmp_path / "public", tmp_path / "private"
+    keys = [Signer("").key, Signer("").key]
+    public = tmp_path / "public"
+    private = tmp_path / "private"
     public.write_bytes(
         b"".join(k.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo) for k in keys)
     )

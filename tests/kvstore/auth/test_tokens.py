@@ -61,7 +61,8 @@ def test_replaying_the_log_does_not_revive_an_expired_token() -> None:
 
 def test_tokens_are_invalidated_for_one_user_or_for_all() -> None:
     table = SimpleTokens(300)
-    ann, bob = issued(table, "ann"), issued(table, "bob")
+    ann = issued(table, "ann")
+    bob = issued(table, "bob")
     table.changed([TokenChange("ann")], 1)
     assert (table.user_of(ann, 1, 0), table.user_of(bob, 1, 0)) == (None, "bob")
     table.changed([TokenChange(None)], 1)
@@ -82,6 +83,7 @@ def test_repr_of_the_token_table_reveals_no_token() -> None:
     assert token not in repr(table.__dict__ if hasattr(table, "__dict__") else table)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_splitting_a_token_never_raises(text: str) -> None:
     parts = tokens.split(text)
@@ -101,7 +103,8 @@ def private_key(method: str) -> Any:
 
 
 def options_for(folder: Path, method: str, *, signs: bool = True) -> JwtOptions:
-    pub, priv = folder / f"{method}.pub", folder / f"{method}.key"
+    pub = folder / f"{method}.pub"
+    priv = folder / f"{method}.key"
     if method.startswith("HS"):
         priv.write_bytes(b"a secret of at least thirty-two bytes, or of sixty-four for HS512")
         return JwtOptions(method, None, priv, 300)
@@ -144,7 +147,8 @@ def test_jwt_is_accepted_only_with_the_configured_algorithm(tmp_path: Path) -> N
     claims = {"username": "root", "revision": 9, "exp": 2000}
     assert options.pub_key is not None
     assert options.priv_key is not None
-    public, private = options.pub_key.read_bytes(), options.priv_key.read_bytes()
+    public = options.pub_key.read_bytes()
+    private = options.priv_key.read_bytes()
     none = pyjwt.encode(claims, None, algorithm="none")
     import base64
     import hashlib

@@ -105,7 +105,8 @@ def test_a_received_backup_is_checked_and_encrypted(key: bytes | None) -> None:
 
 
 def test_memory_does_not_grow_with_the_store() -> None:
-    piece, count = bytes(codec.PIECE_BYTES), 100
+    piece = bytes(codec.PIECE_BYTES)
+    count = 100
     header = replace(HEADER, files={"large": count * len(piece)}).to_json()
     verify(b"".join(parts_of(FILES, KEY)), KEY)  # a warm-up, so that imports are not measured
     tracemalloc.start()

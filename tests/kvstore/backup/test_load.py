@@ -272,6 +272,7 @@ ROWS = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=2000 if tries_all() else 40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     buckets=st.dictionaries(

@@ -112,7 +112,8 @@ async def test_messages_are_dropped_once_etcd_has_compacted_the_file(state: Stat
 
 
 async def test_an_erased_message_is_not_restored_as_an_empty_one(state: State, tmp_path: Path) -> None:
-    row, batch = rows.event_row(5, 0), state.store.engine.batch()
+    row = rows.event_row(5, 0)
+    batch = state.store.engine.batch()
     batch.put(row, erased_event(state.store.get(row)))
     state.store.write(batch)
     await compact_and_save(state, tmp_path / "file")

@@ -26,7 +26,8 @@ class LossyChannel:
         method = self._channel.unary_unary(path, **options)
 
         async def call(request: Any, *, timeout: float, metadata: Any) -> Any:
-            response, key = await method(request, timeout=timeout, metadata=metadata), metadata[-1][1]
+            response = await method(request, timeout=timeout, metadata=metadata)
+            key = metadata[-1][1]
             if key in self._seen:
                 return response
             self._seen.add(key)

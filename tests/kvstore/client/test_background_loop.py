@@ -64,7 +64,8 @@ def test_call_sees_the_context_variables_of_its_caller() -> None:
 
 @pytest.mark.slow
 def test_idempotency_keys_are_unique_within_a_millisecond_even_after_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
-    source, (reading, writing) = KeySource(), os.pipe()
+    source = KeySource()
+    (reading, writing) = os.pipe()
     with monkeypatch.context() as patch:
         patch.setattr(time, "monotonic", lambda: 1.0)
         keys = [source.new_key()]

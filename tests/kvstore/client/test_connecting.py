@@ -140,6 +140,7 @@ async def test_a_client_with_tls_follows_no_member_that_advertises_a_plain_addre
         assert (client._membership._is_stopped, client._membership._voters) == (True, [])
 
 
+@pytest.mark.slow
 async def test_a_failure_to_connect_names_its_reason(member, certificates, tmp_path, monkeypatch):
     async def reason(endpoint, ca=None):
         async with Client(endpoint, tls=ca and ChannelTls(ca_file=ca), dial_timeout=2, timeout=WAIT_SECONDS) as client:
@@ -240,7 +241,8 @@ async def test_a_worker_logs_an_outage_and_its_end_once(member, caplog, monkeypa
     caplog.set_level(logging.INFO, "kvstore.tasks.worker")
     async with Relay(member.address) as relay, App(relay.at) as app, working(app):
         await until(lambda: any(call.path.endswith("/Work") for link in relay.links for call in link.calls.values()))
-        target, relay.target = relay.target, ("127.0.0.1", free_ports(1)[0])
+        target = relay.target
+        relay.target = ("127.0.0.1", free_ports(1)[0])
         for link in list(relay.links):
             link.close()
         await until(lambda: app.client._pool.preferred.failures > 3)

@@ -53,7 +53,8 @@ async def address_of_get(client: SyncClient, size: int = 0, **options: Any) -> b
 
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_frequent_gets_move_to_a_second_connection(has_tls: bool, certificates: Certificates) -> None:
-    member, tls = Member(peer), ChannelTls(ca_file=certificates.ca) if has_tls else None
+    member = Member(peer)
+    tls = ChannelTls(ca_file=certificates.ca) if has_tls else None
     pair = (certificates.server.key.read_bytes(), certificates.server.cert.read_bytes())
     secure_port = member.server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
     url = f"https://127.0.0.1:{secure_port}" if has_tls else member.url

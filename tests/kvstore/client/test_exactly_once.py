@@ -16,7 +16,8 @@ from tests.kvstore.server.live import Live
 
 async def test_writes_whose_responses_are_lost_are_applied_once(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, seen = await live.leader(healthy=False), set()
+        leader = await live.leader(healthy=False)
+        seen = set()
         urls = [leader.url, *(member.url for member in live.running if member is not leader)]
         async with Client(urls, timeout=30, make_channel=lambda url: LossyChannel(url, seen, leader.stop)) as client:
             assert [await client.increment("n"), await client.increment("n")] == [1, 2]

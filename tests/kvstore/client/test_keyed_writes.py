@@ -88,7 +88,9 @@ async def test_slow_attempt_can_still_succeed_and_no_member_has_two_attempts_ope
         await release.wait()
         return await answer(*arguments)
 
-    first, second, third = Member(slow), Member(hang), Member(LEADER_CHANGED)
+    first = Member(slow)
+    second = Member(hang)
+    third = Member(LEADER_CHANGED)
     async with first, second, third, connect(first, second, third) as client:
         put = asyncio.create_task(client.put("k", "v"))
         await until(lambda: len(third.arrived) > 3, "retries at the third member")
@@ -223,7 +225,8 @@ async def test_idempotency_key_stays_the_same_after_a_token_refresh() -> None:
 
 @pytest.mark.usefixtures("quick_hedges")
 async def test_a_login_at_a_partitioned_member_does_not_hold_up_the_write() -> None:
-    first, second = Member(answer, fail(table.INVALID_AUTH_TOKEN)), Member()
+    first = Member(answer, fail(table.INVALID_AUTH_TOKEN))
+    second = Member()
     async with first, second, connect(first, second, user="ann", password="secret") as client:
         await client.put("k", "v")
         first.logins.append(hang)
@@ -253,6 +256,7 @@ async def test_rate_limited_call_waits_and_retries_at_the_same_member(call: str,
 async def test_full_quota_and_rate_limit_beyond_the_deadline_raise_immediately() -> None:
     refusals = fail(table.rate_limited("too many", 60_000)), fail(table.quota_exceeded("full"))
     async with Member(*refusals) as member, connect(member) as client:
-        limited, full = await error_of(client.put("k", "v")), await error_of(client.put("k", "v"))
+        limited = await error_of(client.put("k", "v"))
+        full = await error_of(client.put("k", "v"))
         assert (type(limited), limited.retry_after, limited.outcome_unknown) == (errors.RateLimited, 60, False)
         assert (type(full), full.outcome_unknown, len(member.arrived)) == (errors.QuotaExceeded, False, 2)

@@ -85,7 +85,8 @@ async def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster) -> None
 async def test_failed_release_is_not_logged_after_its_caller_was_cancelled() -> None:
     told: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-    leaving, over = asyncio.Event(), asyncio.Event()
+    leaving = asyncio.Event()
+    over = asyncio.Event()
 
     class Cut:
         """A contender whose key cannot be deleted, because no member responds."""

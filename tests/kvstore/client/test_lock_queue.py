@@ -36,7 +36,8 @@ class Scripted:
     """A fake client that returns scripted responses."""
 
     def __init__(self, gets: list[GetResult], watches: list[list[WatchResponse | Exception]]) -> None:
-        self._gets, self._watches = gets, watches
+        self._gets = gets
+        self._watches = watches
         self.watched: list[dict[str, Any]] = []
 
     async def get(self, key: bytes, **options: Any) -> GetResult:

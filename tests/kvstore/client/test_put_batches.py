@@ -21,7 +21,8 @@ from tests.kvstore.client.keyed_member import LEADER_CHANGED, Member, connect
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
-PUT, PUT_MANY = "/etcdserverpb.KV/Put", "/kvstore.v1.Keys/PutMany"
+PUT = "/etcdserverpb.KV/Put"
+PUT_MANY = "/kvstore.v1.Keys/PutMany"
 
 
 @pytest.fixture
@@ -69,7 +70,8 @@ async def test_lone_messages_and_messages_with_a_key_are_not_batched(member: Run
 async def test_message_whose_response_is_lost_is_retried_alone_and_stored_once(
     member: RunningMember, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deliver, lost = member.server.results, []
+    deliver = member.server.results
+    lost = []
 
     def lose(results: Any) -> None:
         count = min(4 - len(lost), len(results))

@@ -35,7 +35,8 @@ class Member(rpc_pb2_grpc.MaintenanceServicer):
     """A fake member that sends the given blobs. With `breaks`, the stream then fails."""
 
     def __init__(self, blobs: list[bytes], *, breaks: bool = False) -> None:
-        self.blobs, self.breaks = blobs, breaks
+        self.blobs = blobs
+        self.breaks = breaks
         self.server = grpc.aio.server()
         rpc_pb2_grpc.add_MaintenanceServicer_to_server(self, self.server)
         self.url = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"

@@ -79,7 +79,8 @@ async def test_failing_change_is_never_skipped_without_a_retry_limit(client: Cli
 async def test_later_change_cannot_complete_after_an_earlier_change_fails(client: Client) -> None:
     async with subscribe(client) as orders:
         changes = aiter(orders)
-        first, second = await anext(changes), await anext(changes)
+        first = await anext(changes)
+        second = await anext(changes)
         await orders.failed(first, KeyError("later"), delay=0)
         assert not await orders.done(second)
         assert [await anext(changes), await anext(changes)] == [first, second]

@@ -78,7 +78,8 @@ async def test_a_change_of_another_subscription_does_not_move_the_offset(client:
     for topic in ("orders", "orders", "payments"):
         await client.publish(topic, "")
     async with client.subscribe("a", topic="orders") as orders, client.subscribe("b", topic="payments") as payments:
-        order, payment = await anext(aiter(orders)), await anext(aiter(payments))
+        order = await anext(aiter(orders))
+        payment = await anext(aiter(payments))
         for wrong in (payment, None, [order]):
             for settle in (orders.done, orders.ack):
                 with pytest.raises(InvalidOption):

@@ -14,7 +14,8 @@ async def test_permissions_for_exactly_one_subscription(tmp_path: Path) -> None:
             await root.auth.user_add(user, "secret")
             await root.auth.role_add(user)
             await root.auth.user_grant_role(user, user)
-        grant, key = root.auth.role_grant_permission, "kvstore/subscriptions/mail"
+        grant = root.auth.role_grant_permission
+        key = "kvstore/subscriptions/mail"
         await grant("ann", "read", "kvstore/topics/orders/", prefix=True)
         await grant("ann", "readwrite", "kvstore/subscriptions/billing")
         await grant("ann", "readwrite", key, key + "!")

@@ -96,7 +96,8 @@ async def test_lease_is_renewed_for_a_limited_time_while_a_handler_blocks_the_lo
             client.subscribe("view", topic="orders", ttl=1) as ordered,
             client.consume("mail", topic="orders", ttl=1) as group,
         ):
-            change, message = await anext(aiter(ordered)), await anext(aiter(group))
+            change = await anext(aiter(ordered))
+            message = await anext(aiter(group))
             block_until_expired(other, other.lease_grant(2).id)
             assert await ordered.done(change)
             assert await group.done(message)

@@ -49,7 +49,8 @@ def scripted(*streams: Callable[..., Awaitable[None]]) -> Callable[..., Awaitabl
 
 
 async def test_watch_resumes_after_the_last_revision_on_another_member() -> None:
-    starts, is_checked = [], asyncio.Event()
+    starts = []
+    is_checked = asyncio.Event()
 
     async def first(requests: Any, context: Any) -> None:
         starts.append((await create(requests, context, 0, at=6)).start_revision)

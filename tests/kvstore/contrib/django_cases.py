@@ -198,9 +198,12 @@ def test_times_are_naive_without_use_tz():
 
 def test_failed_task_is_retried_only_if_configured_or_it_raises_retry(configure, store):
     configure(backoff=0.001)
-    once, asked = fail_until.enqueue(2), fail_until.enqueue(2, "Retry")
+    once = fail_until.enqueue(2)
+    asked = fail_until.enqueue(2, "Retry")
     configure(backoff=0.001, retries=2)
-    enough, too_few, final = fail_until.enqueue(3), fail_until.enqueue(4), fail_until.enqueue(2, "NonRetryable")
+    enough = fail_until.enqueue(3)
+    too_few = fail_until.enqueue(4)
+    final = fail_until.enqueue(2, "NonRetryable")
     work(once, asked, enough, too_few, final)
     assert [(one.status, one.attempts) for one in (once, too_few, final)] == [
         ("FAILED", 1),
@@ -236,7 +239,8 @@ def test_signals_are_sent_and_a_broken_receiver_does_not_fail_the_task(configure
 
 def test_timeout_and_cancellation_are_reported_as_task_errors(configure, store):
     configure(run_timeout=0.05, retries=0)
-    late, cancelled = hang.enqueue(), note.enqueue()
+    late = hang.enqueue()
+    cancelled = note.enqueue()
     store.tasks.cancel(cancelled.id)
     work(late, cancelled)
     assert [error.exception_class for error in late.errors + cancelled.errors] == [TaskFailed, TaskCancelled]
@@ -337,7 +341,8 @@ def test_unknown_id_raises_task_result_does_not_exist(id_):
 
 
 def test_sigterm_lets_the_running_task_finish():
-    result, before = stop_worker.enqueue(), signal.getsignal(signal.SIGTERM)
+    result = stop_worker.enqueue()
+    before = signal.getsignal(signal.SIGTERM)
     call_command("kvstore_worker", verbosity=0)
     assert stop_worker.get_result(result.id).return_value == "finished"
     assert signal.getsignal(signal.SIGTERM) == before

@@ -22,7 +22,8 @@ def limiter(strategy, address, query=""):
 @pytest.mark.slow
 @STRATEGIES
 async def test_concurrent_hits_are_counted_exactly(kvstore, strategy):
-    limiters, item = [limiter(strategy, kvstore) for _ in range(3)], limits.parse("25/hour")
+    limiters = [limiter(strategy, kvstore) for _ in range(3)]
+    item = limits.parse("25/hour")
     for allowed in (9, 3, 0):
         count = 3 if allowed == 9 else 8
         hits = await asyncio.gather(*(one.hit(item, "a", cost=2) for one in limiters * count))
@@ -34,7 +35,8 @@ async def test_concurrent_hits_are_counted_exactly(kvstore, strategy):
 
 @pytest.mark.slow
 async def test_moving_window_expires_each_hit_separately(kvstore):
-    moving, item = limiter("moving-window", kvstore), limits.parse("5/hour")
+    moving = limiter("moving-window", kvstore)
+    item = limits.parse("5/hour")
     assert [await moving.hit(item, cost=cost) for cost in (3, 3, 2, 0, 1)] == [True, False, True, True, False]
     async with Client(kvstore) as client:
         _, oldest, _ = (await client.get("limits/", prefix=True)).kvs
@@ -45,7 +47,8 @@ async def test_moving_window_expires_each_hit_separately(kvstore):
 
 @pytest.mark.slow
 async def test_a_sliding_window_weighs_the_previous_period(kvstore):
-    sliding, item = limiter("sliding-window-counter", kvstore), limits.parse("10/hour")
+    sliding = limiter("sliding-window-counter", kvstore)
+    item = limits.parse("10/hour")
     assert await sliding.hit(item, cost=10)
     async with Client(kvstore) as client:
         (first,) = (await client.get("limits/", prefix=True)).kvs
@@ -60,8 +63,10 @@ async def test_a_sliding_window_weighs_the_previous_period(kvstore):
 @pytest.mark.slow
 @STRATEGIES
 async def test_limits_and_prefixes_are_separate_and_every_key_expires(kvstore, strategy):
-    ours, theirs = limiter(strategy, kvstore), limiter(strategy, kvstore, "?key_prefix=other/")
-    item, names = limits.parse("1/hour"), ["a", "a/1/1/hour#moving/1", "a/1/1/hour", "\udc80\0ü"]
+    ours = limiter(strategy, kvstore)
+    theirs = limiter(strategy, kvstore, "?key_prefix=other/")
+    item = limits.parse("1/hour")
+    names = ["a", "a/1/1/hour#moving/1", "a/1/1/hour", "\udc80\0ü"]
     assert all([await one.hit(item, name) for name in names for one in (ours, theirs)])
     await ours.clear(item, "a")
     await theirs.storage.reset()

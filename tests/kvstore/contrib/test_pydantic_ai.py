@@ -138,7 +138,8 @@ async def test_killed_agent_resumes_without_repeating_requests_or_writes(app, me
 
 @pytest.mark.parametrize("is_approved", [True, False])
 async def test_tool_waits_for_approval_without_a_worker(app, is_approved):
-    requests, key = [], f"refunds/{is_approved}"
+    requests = []
+    key = f"refunds/{is_approved}"
     agent = agent_of([("refund", {})], requests=requests, output_type=[str, DeferredToolRequests])
 
     @agent.tool_plain(requires_approval=True)
@@ -291,7 +292,8 @@ async def test_streamed_run_is_replayed(app):
 
 
 async def test_equal_concurrent_tool_calls_keep_their_results_in_another_order(app):
-    numbers, passed = count(), []
+    numbers = count()
+    passed = []
 
     class Reorder(AbstractCapability):
         is_reversed = False

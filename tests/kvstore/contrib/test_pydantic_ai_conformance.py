@@ -32,7 +32,8 @@ class Engine:
         return KvstoreDurability(steps={"retries": 0})
 
     async def run(self, agent, prompt):
-        self.agent, self.prompt = agent, prompt
+        self.agent = agent
+        self.prompt = prompt
         return await self._attempt(uuid4().hex, self._call_agent)
 
     async def recover(self, run, *, after=None):

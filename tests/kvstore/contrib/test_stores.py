@@ -40,7 +40,8 @@ from tests.support.waiting import until, wait_for
 
 pytestmark = pytest.mark.slow
 
-REQUEST_BYTES, TXN_OPS = 16_384, 24
+REQUEST_BYTES = 16_384
+TXN_OPS = 24
 LARGE = 5 * REQUEST_BYTES
 TEXTS = ["", "%", "%25", "/", "a", "a/", "a/b", "a%2Fb", "a\0", "ä😀", "\ud800", "\U0010ffff"]
 
@@ -67,7 +68,8 @@ def saver(client: SyncClient) -> KvstoreSaver:
 @pytest.fixture
 def keys_read(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """A list that records the keys that the backends read."""
-    keys, get = [], Client.get
+    keys = []
+    get = Client.get
 
     async def counting(self, *args, **options):
         assert options.get("order") != "descend"  # a descending sort would make the member read the whole range
@@ -81,7 +83,8 @@ def keys_read(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 def before_call(monkeypatch, method, key_part, action):
     """Run `action` once, before the first call of a `Client` method whose key contains `key_part`."""
-    original, actions = getattr(Client, method), [action]
+    original = getattr(Client, method)
+    actions = [action]
 
     async def intercepted(self, key, *args, **options):
         if key_part in key and actions:
@@ -178,7 +181,8 @@ def test_a_refused_upload_leaves_no_parts(saver, client, limit):
 
 
 def test_parts_are_kept_if_the_write_of_their_record_succeeds_but_reports_an_error(saver, monkeypatch):
-    original, value = Client.txn, os.urandom(LARGE)
+    original = Client.txn
+    value = os.urandom(LARGE)
 
     async def refused_repeat(self, when=(), then=(), *args, **options):
         result = await original(self, when, then, *args, **options)
@@ -317,7 +321,9 @@ def names(items):
 
 
 def test_numbers_and_numeric_strings_are_ordered_as_in_langgraphs_own_store(client):
-    ours, theirs, values = KvstoreStore(client), InMemoryStore(), [9, "9", 10, "10", 9.5, "-1e2", True]
+    ours = KvstoreStore(client)
+    theirs = InMemoryStore()
+    values = [9, "9", 10, "10", 9.5, "-1e2", True]
     for store in (ours, theirs):
         store.batch([PutOp(("n",), str(at), {"n": value}) for at, value in enumerate(values)])
     for name, operand in itertools.product(["$eq", "$ne", "$gt", "$gte", "$lt", "$lte"], values):
@@ -328,7 +334,8 @@ def test_numbers_and_numeric_strings_are_ordered_as_in_langgraphs_own_store(clie
 
 
 def test_store_returns_the_same_results_as_langgraphs_in_memory_store(client):
-    ours, theirs = KvstoreStore(client), InMemoryStore()
+    ours = KvstoreStore(client)
+    theirs = InMemoryStore()
     namespaces = [("a",), ("a", "b"), ("a", "b", "c"), ("a", "c"), ("ab",), ("b", "b", "c"), ("b", "x", "c", "d")]
     items = [PutOp(one, str(n), {"n": n, "in": {"list": [n, 1]}}) for one in namespaces for n in range(3)]
     for store in (ours, theirs):
@@ -474,7 +481,8 @@ async def test_the_store_closes_only_its_own_client(address, client):
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_event_loops_and_forked_processes_share_the_stores(address, client):
-    entries, items = keyvalue.KvstoreStore(address), KvstoreStore(address)
+    entries = keyvalue.KvstoreStore(address)
+    items = KvstoreStore(address)
 
     async def write(name):
         async with asyncio.timeout(30):
@@ -496,7 +504,8 @@ def test_event_loops_and_forked_processes_share_the_stores(address, client):
 
 async def test_errors_are_instances_of_both_the_librarys_and_the_clients_classes(address, client, tmp_path):
     client.put("keyvalue/default_collection/binary", b"\xff")
-    store, absent = keyvalue.KvstoreStore(address), keyvalue.KvstoreStore(f"unix://{tmp_path}/s", timeout=0.05)
+    store = keyvalue.KvstoreStore(address)
+    absent = keyvalue.KvstoreStore(f"unix://{tmp_path}/s", timeout=0.05)
     client.set_prefix_quota("keyvalue/full/", max_bytes=1)
     async with store, absent:
         for call, theirs, ours in (

@@ -14,7 +14,9 @@ from kvstore.gateway.metrics.certificates import valid_until
 
 @pytest.mark.parametrize("is_renewal", [False, True])
 def test_first_ca_to_expire_counts_unless_it_was_renewed(tmp_path: Path, is_renewal: bool) -> None:
-    name, old, path = x509.Name.from_rfc4514_string("CN=ca"), Ed25519PrivateKey.generate(), tmp_path / "ca.crt"
+    name = x509.Name.from_rfc4514_string("CN=ca")
+    old = Ed25519PrivateKey.generate()
+    path = tmp_path / "ca.crt"
     start, early, late = [datetime(year, 1, 1, tzinfo=UTC) for year in (2020, 2030, 2040)]
     with path.open("wb") as file:
         for key, end in ((old if is_renewal else Ed25519PrivateKey.generate(), late), (old, early)):

@@ -102,7 +102,8 @@ async def test_health_check_fails_if_a_linearizable_read_fails_or_hangs(
 async def test_metrics_reflect_the_state_of_the_member(live: Live) -> None:
     leader = await live.leader()
     follower = await live.follower()
-    app, other = app_of(leader), app_of(follower)
+    app = app_of(leader)
+    other = app_of(follower)
     await leader.kv.Put(pb.PutRequest(key=b"k", value=b"v"))
     call = leader.stub_watch.Watch()
     await call.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
@@ -154,6 +155,7 @@ async def test_metrics_are_compressed_if_the_client_accepts_gzip(live: Live) -> 
     assert len(small.body) < len(plain.body) / 4
 
 
+@pytest.mark.slow
 async def test_proposal_that_never_commits_is_counted_as_failed(live: Live) -> None:
     leader = await live.leader()
     app = app_of(leader)
@@ -236,7 +238,8 @@ async def test_metrics_report_network_and_disk_activity(live: Live) -> None:
 
 async def test_metrics_count_applied_requests(live: Live) -> None:
     """Every member counts the requests, whichever member received them."""
-    leader, follower = await live.leader(), await live.follower()
+    leader = await live.leader()
+    follower = await live.follower()
     apps = [app_of(leader), app_of(follower)]
     before = [metrics_of((await ask(app, "/metrics")).body.decode()) for app in apps]
     watching = follower.stub_watch.Watch()

@@ -8,6 +8,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from kvstore.errors import FUTURE_REVISION, LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members.traffic import PeerTraffic
@@ -37,6 +39,7 @@ async def size(member: LiveMember) -> float:
     return total
 
 
+@pytest.mark.slow
 async def test_database_size_counts_only_data_that_is_not_compacted(tmp_path: Path) -> None:
     """Ten times the quota is written to one key. The history keeps part of that data, which must trigger no alert."""
     async with Live(tmp_path, 1, quota_backend_bytes=QUOTA) as live:

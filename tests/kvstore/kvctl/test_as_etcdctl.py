@@ -76,7 +76,8 @@ def test_endpoint_commands_print_the_same_as_etcdctl(filled: Cluster, write_out:
         return sorted(re.sub(rb"[ -]+", b" ", steady(outcome)).splitlines())
 
     arguments = ["endpoint", subcommand, "-w", write_out]
-    ours, theirs = kvctl(filled, *arguments).ok(), etcdctl(filled, arguments).ok()
+    ours = kvctl(filled, *arguments).ok()
+    theirs = etcdctl(filled, arguments).ok()
     if subcommand == "health" and write_out == "json":
         assert sorted(re.findall(rb"\{[^}]*\}", steady(ours))) == sorted(re.findall(rb"\{[^}]*\}", steady(theirs)))
     else:

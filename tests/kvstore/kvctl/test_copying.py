@@ -132,7 +132,8 @@ async def test_messages_and_offsets_are_copied_only_if_their_prefix_is_given(
     address: str, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     message = txn.message("orders", "x").key.decode()
-    keys, file = (message, "kvstore/subscriptions/billing", "plain"), tmp_path / "keys.jsonl"
+    keys = (message, "kvstore/subscriptions/billing", "plain")
+    file = tmp_path / "keys.jsonl"
     file.write_text("".join(json.dumps({"key_utf8": key, "value_utf8": "x"}) + "\n" for key in keys))
     assert "(2, such as" in kvctl(address, "import", file, "--prefix=").error
     assert not kvctl(address, "import", file, "--prefix=saved/").error

@@ -195,7 +195,8 @@ def test_traces_of_several_members_are_merged_by_time(tmp_path: Path) -> None:
     times = iter([5_000_000, 9_000_000, 7_500_000])
     paths = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
     with paths[0].open("w") as first, paths[1].open("w") as second:
-        a, b = JsonlTracer(first.write, lambda: next(times)), JsonlTracer(second.write, lambda: next(times))
+        a = JsonlTracer(first.write, lambda: next(times))
+        b = JsonlTracer(second.write, lambda: next(times))
         a.emit(0xA1, 1, "became candidate")
         a.emit(0xA1, 1, "became leader")
         b.emit(0xB2, 1, "voted for na1")

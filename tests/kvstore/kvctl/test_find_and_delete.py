@@ -137,6 +137,7 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
         await app.handle("top").delete()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), PermissionDenied("no longer root")])
 @pytest.mark.parametrize(
     ("django_ids", "calls", "remaining"),
@@ -171,7 +172,8 @@ async def test_unfinished_erasure_prints_the_commands_that_finish_it(
 async def test_deletion_by_filter_is_explicit_and_takes_only_what_was_confirmed(
     app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tasks, loop = app.client.tasks, asyncio.get_running_loop()
+    tasks = app.client.tasks
+    loop = asyncio.get_running_loop()
     monkeypatch.setattr(deleting, "CONCURRENCY", 2)
     await cancelled(app.client, "a", "b", "c", "d")
     for filters in ({}, {"only_workflows": 0}, {"queue": "", "state": "cancelled"}, {"state": "unknown"}):
@@ -207,7 +209,8 @@ async def test_finished_before_spares_an_old_task_that_has_just_finished(app: Ap
 
 
 async def test_cleanup_spares_a_child_that_is_recent_or_dead_lettered(app: App) -> None:
-    tasks, mail = app.client.tasks, app.task(name="mail", queue="mail", retries=0)(lambda: 1 / 0)
+    tasks = app.client.tasks
+    mail = app.task(name="mail", queue="mail", retries=0)(lambda: 1 / 0)
 
     @app.workflow(name="order")
     async def order() -> None:
@@ -226,7 +229,8 @@ async def test_cleanup_spares_a_child_that_is_recent_or_dead_lettered(app: App) 
 
 
 async def test_cleanup_takes_dead_letters_of_a_subscription_only_by_its_queue(app: App) -> None:
-    client, queue = app.client, "kvstore/subscription/mail"
+    client = app.client
+    queue = "kvstore/subscription/mail"
     async with client.consume("mail", topic="orders") as messages:
         await client.publish("orders", "1")
         message = await anext(aiter(messages))
@@ -240,7 +244,8 @@ async def test_cleanup_takes_dead_letters_of_a_subscription_only_by_its_queue(ap
 
 
 async def test_cleanup_finds_the_children_of_an_expired_child_but_not_of_its_namesakes(app: App) -> None:
-    tasks, leaf = app.client.tasks, app.task(name="leaf")(lambda: None)
+    tasks = app.client.tasks
+    leaf = app.task(name="leaf")(lambda: None)
 
     @app.workflow(name="middle")
     async def middle(name: str) -> None:
@@ -298,7 +303,8 @@ async def test_dismiss_leaves_a_completed_task_unless_if_state_names_it(app: App
 
 @pytest.mark.parametrize("stays", [False, True])
 async def test_dismiss_all_keeps_only_the_tasks_that_a_final_task_needed(app: App, kvctl: Kvctl, stays: bool) -> None:
-    bad, last = app.task(name="bad", retries=0)(lambda: 1 / 0), app.task(name="last", queue="last")(lambda *_: None)
+    bad = app.task(name="bad", retries=0)(lambda: 1 / 0)
+    last = app.task(name="last", queue="last")(lambda *_: None)
     await app.submit_group([bad.task()], last.using(id="last", allow_failures=not stays))
     async with working(app, queues=["default", "last"]):
         await app.client.tasks.get("last", wait=True)
@@ -344,7 +350,8 @@ async def test_run_and_its_child_stay_unless_the_user_may_delete_both(app: App) 
 
 
 async def test_final_task_is_deleted_with_its_group(app: App) -> None:
-    tasks, part = app.client.tasks, app.task(name="part")(lambda *_: None)
+    tasks = app.client.tasks
+    part = app.task(name="part")(lambda *_: None)
     await app.submit_group([part.task(), part.using(id="chosen").task()], part.using(id="last"))
     await tasks.cancel("chosen")
     await tasks.get("last", wait=True)
@@ -394,7 +401,8 @@ async def test_one_dead_letter_is_discarded_without_a_list(
 async def test_topics_are_listed_in_one_request_unless_the_member_is_old(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, requests = app.client, []
+    client = app.client
+    requests = []
     read = type(client._calls).read
 
     def counted(calls: Any, method: Any, request: Any, *rest: Any) -> Any:

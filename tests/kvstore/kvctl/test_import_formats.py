@@ -149,7 +149,8 @@ def test_options_resolve_ambiguous_files(tmp_path: Path) -> None:
 
 
 def test_node_and_python_dotenv_dialects_parse_differently(tmp_path: Path) -> None:
-    file, text = tmp_path / ".env", "A=x#y\nB=`z`\nC=\"\\t\\n\" # c\nD='it\\'s\n'"
+    file = tmp_path / ".env"
+    text = "A=x#y\nB=`z`\nC=\"\\t\\n\" # c\nD='it\\'s\n'"
     assert imported(file, text, format=Format.ENV_NODE) == {"A": "x", "B": "z", "C": "\\t\n", "D": "it\\'s\n"}
     assert imported(file, text, format=Format.ENV_PYTHON) == {"A": "x#y", "B": "`z`", "C": "\t\n", "D": "it's\n"}
 
@@ -199,7 +200,8 @@ def test_etcd_or_consul_dump_is_never_imported_without_base64_decoding(
 
 @pytest.mark.slow
 def test_dry_run_and_rejected_import_write_nothing(cluster: Cluster, tmp_path: Path) -> None:
-    command, state = ("import", "-", "--prefix=stdin/"), str(tmp_path)
+    command = ("import", "-", "--prefix=stdin/")
+    state = str(tmp_path)
     preview = kvctl(cluster, *command, "--dry-run", "-wjson", stdin=b"A=1\n", XDG_STATE_HOME=state)
     assert json.loads(preview.ok()) == {"name": "line 1", "key": "c3RkaW4vQQ==", "value": "MQ=="}
     kvctl(cluster, *command, stdin=b"B=2\noops\n", XDG_STATE_HOME=state).failed(1, "nothing was imported")

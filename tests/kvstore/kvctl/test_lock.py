@@ -77,7 +77,8 @@ def finished(process: subprocess.Popen[str], code: int = 0) -> str:
 
 def test_kvctl_and_etcdctl_share_one_lock_queue(cluster: Cluster, tmp_path: Path) -> None:
     """The lock is exclusive and is granted in arrival order, whichever tool requests it."""
-    journal, script = tmp_path / "journal", tmp_path / "critical.py"
+    journal = tmp_path / "journal"
+    script = tmp_path / "critical.py"
     script.write_text(CRITICAL)
     holder = start(cluster, "etcdctl", "lock", "turns")
     assert holder.stdout is not None
@@ -148,7 +149,8 @@ def test_command_is_stopped_when_the_lock_is_lost(cluster: Cluster) -> None:
 
 
 def test_kvctl_and_etcdctl_elect_one_leader(cluster: Cluster) -> None:
-    observer, others = start(cluster, "kvctl", "elect", "boss", "-l"), start(cluster, "etcdctl", "elect", "-l", "boss")
+    observer = start(cluster, "kvctl", "elect", "boss", "-l")
+    others = start(cluster, "etcdctl", "elect", "-l", "boss")
     first = start(cluster, "etcdctl", "elect", "boss", "one")
     wait_for(lambda: len(queued(cluster, b"boss/")) == 1, "the first one leads")
     second = start(cluster, "kvctl", "elect", "boss", "two")

@@ -60,7 +60,8 @@ def test_member_commands_print_the_same_as_etcdctl(cluster: Cluster, write_out: 
         out = ["-w", write_out]
         added = run(tool, cluster, "member", "add", "m9", f"--peer-urls={url}", "--learner", *out).ok()
         known = members(cluster)
-        new, voter = known[""], known["m2"]
+        new = known[""]
+        voter = known["m2"]
         outputs = [added]
         peers = json.loads(kvctl(cluster, "member", "list", "-w", "json").ok())["members"]
         own = next(member["peerURLs"][0] for member in peers if member["ID"] == voter)
@@ -107,7 +108,8 @@ def test_member_removal_is_retried_after_a_leader_change() -> None:
         async def member_list(self, *, linearizable: bool = True, timeout: float | None = None) -> MemberList:
             return left
 
-    changed, gone = errors.Unavailable(LEADER_CHANGED.message), errors.NotFound("member not found")
+    changed = errors.Unavailable(LEADER_CHANGED.message)
+    gone = errors.NotFound("member not found")
     assert asyncio.run(removed(Changing(changed), 1)) is left
     assert asyncio.run(removed(Changing(changed, gone), 1)) is left
     for refused in gone, errors.Unavailable("unhealthy cluster"):

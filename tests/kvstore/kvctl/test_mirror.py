@@ -51,10 +51,13 @@ class Store:
 @pytest.mark.parametrize("way", ["to etcd", "from etcd"])
 def test_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, etcd: str, way: str) -> None:
     own = f"{cluster.kind} {way}/".encode()  # a unique prefix, because all cases share the real etcd
-    here_prefix, copy, other = b"m " + own, b"copy " + own, b"other " + own
+    here_prefix = b"m " + own
+    copy = b"copy " + own
+    other = b"other " + own
     endpoints = [",".join(cluster.endpoints), etcd]
     source, target = endpoints if way == "to etcd" else reversed(endpoints)
-    here, there = Store(source.split(",")[0]), Store(target.split(",")[0])
+    here = Store(source.split(",")[0])
+    there = Store(target.split(",")[0])
     for number in range(0, 1200, 100):
         here.txn(*[here.put(here_prefix + b"%04d" % n, b"%d" % n) for n in range(number, number + 100)])
     arguments = ["make-mirror", target, f"--prefix={here_prefix.decode()}", f"--dest-prefix={copy.decode()}"]
@@ -80,7 +83,8 @@ def test_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, etcd: s
 
 @pytest.mark.slow
 def test_mirror_starts_at_the_given_revision(cluster: Cluster, etcd: str) -> None:
-    here, there = Store(cluster.endpoints[0]), Store(etcd)
+    here = Store(cluster.endpoints[0])
+    there = Store(etcd)
     there.kv.DeleteRange(pb.DeleteRangeRequest(key=b"a", range_end=b"c"))
     here.txn(here.put(b"n/old", b""))
     revision = here.txn(here.put(b"n/a", b"1"))

@@ -64,7 +64,8 @@ def test_team_set_prints_only_what_it_changes(alone: Cluster, users: Clients) ->
 
 
 def test_lists_of_keys_changes_and_leases_omit_the_other_team(alone: Cluster, users: Clients) -> None:
-    a, leases = users["a"], {}
+    a = users["a"]
+    leases = {}
     for number in range(2):
         for team in "ab":
             leases[team] = users[team].lease_grant(600).id
@@ -98,7 +99,9 @@ def test_history_of_many_permissions_omits_the_keys_between_them(users: Clients)
 
 
 def test_id_is_looked_up_in_the_queues_of_its_user(users: Clients) -> None:
-    root, a, b = users["root"], users["a"], users["b"]
+    root = users["root"]
+    a = users["a"]
+    b = users["b"]
     for team in "ab":
         users[team].tasks.submit([Task(id="order-7", queue=f"{team}.ids", is_workflow=True)])
     assert b.tasks.find() == ([b.tasks.get("order-7")], "")
@@ -257,7 +260,8 @@ def test_an_id_can_be_derived_from_a_qualified_id() -> None:
 
 
 def test_an_id_that_has_expired_does_not_select_the_task_of_another_own_queue(users: Clients) -> None:
-    a, b = users["a"], users["b"]
+    a = users["a"]
+    b = users["b"]
     for client, queue in ((a, "a.first"), (a, "a.second"), (b, "b.third")):
         client.tasks.submit([Task(id="o9", queue=queue)])
     a.tasks.cancel("o9")
@@ -279,6 +283,7 @@ async def test_a_repeated_request_for_a_shared_id_is_not_denied(alone: Cluster, 
 
 
 def test_a_team_does_not_see_a_lease_without_keys_beside_hidden_ones(users: Clients) -> None:
-    fresh, used = users["a"].lease_grant(600).id, users["a"].lease_grant(600).id
+    fresh = users["a"].lease_grant(600).id
+    used = users["a"].lease_grant(600).id
     users["a"].put("a/leased", "", lease=used)
     assert not {fresh, used} & set(users["b"].leases(only_readable=True).ids)

@@ -39,7 +39,8 @@ def source(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 def test_folder_survives_import_and_export_byte_for_byte(cluster: Cluster, source: Path, tmp_path: Path) -> None:
-    acked, state = tmp_path / "acked", {"XDG_STATE_HOME": str(tmp_path / "state")}
+    acked = tmp_path / "acked"
+    state = {"XDG_STATE_HOME": str(tmp_path / "state")}
     outcome = kvctl(cluster, "import", str(source), "--prefix=f/", f"--acked={acked}", **state)
     assert outcome.ok().startswith(b"acknowledged 42 (")
     records = [json.loads(line) for line in acked.read_bytes().splitlines()]

@@ -17,7 +17,8 @@ from tests.support.ports import free_ports
 @pytest.mark.slow
 async def test_member_that_never_started_is_reported_as_unhealthy(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
-        leader, url = await live.leader(), f"http://127.0.0.1:{free_ports(1)[0]}"
+        leader = await live.leader()
+        url = f"http://127.0.0.1:{free_ports(1)[0]}"
         added = await leader.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[url], isLearner=True))
         name = f"member {added.member.ID:x} ({url})"
 

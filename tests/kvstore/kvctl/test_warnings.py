@@ -71,7 +71,8 @@ async def test_a_key_quota_that_refuses_a_message_says_that_ids_count(app: App, 
 async def test_import_warns_when_it_repeats_a_put(
     app: App, kvctl: Kvctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put, lost = Client.put, [errors.DeadlineExceeded("no response", outcome_unknown=True)]
+    put = Client.put
+    lost = [errors.DeadlineExceeded("no response", outcome_unknown=True)]
 
     async def losing(*args: Any, **options: Any) -> Any:
         result = await put(*args, **options)

@@ -33,7 +33,8 @@ async def joined(lists: AsyncIterable[list[T]]) -> list[T]:
 
 async def written(state: State, rng: Random, count: int) -> list[Keys]:
     """Apply random changes, and return the keys at each revision."""
-    store, states = state.store, [{}, {}]
+    store = state.store
+    states = [{}, {}]
     while len(states) <= count:
         key = b"k%02d" % rng.randrange(30)
         if rng.random() < 0.25:

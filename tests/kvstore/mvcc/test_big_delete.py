@@ -14,6 +14,7 @@ from tests.kvstore.state.support import Entry, Sinks, entry
 KEYS = 100_000
 
 
+@pytest.mark.slow
 async def test_big_delete_yields_to_the_event_loop(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     store = MvccStore.open(tmp_path / "s", StoreOptions(slice_ns=500_000))  # many slices, even on a fast machine
     applier = Applier(store, 1, 1, Sinks())
@@ -28,12 +29,15 @@ async def test_big_delete_yields_to_the_event_loop(tmp_path: Path, capsys: pytes
     deleting = asyncio.ensure_future(
         feed(entry(KEYS // 500 + 1, KEYS + 1, [pb.DeleteRangeRequest(key=b"k", range_end=b"l")]))
     )
-    turns, worst = 0, 0.0
+    turns = 0
+    worst = 0.0
     last = began = time.perf_counter()
     while not deleting.done():
         await asyncio.sleep(0)
         now = time.perf_counter()
-        turns, worst, last = turns + 1, max(worst, now - last), now
+        turns = turns + 1
+        worst = max(worst, now - last)
+        last = now
     await deleting
     with capsys.disabled():
         print(f"\ndelete of {KEYS} keys: {last - began:.2f} s, longest hold of the loop {worst * 1000:.1f} ms")

@@ -228,12 +228,15 @@ async def test_unswept_lease_does_not_disable_cached_counts_of_other_keys(tmp_pa
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("seed", tiered(range(8), in_ci=3))
 async def test_counts_agree_with_a_model_while_leases_are_swept(tmp_path: Path, seed: int) -> None:
-    rng, ticks = random.Random(seed), iter(range(10**9))
+    rng = random.Random(seed)
+    ticks = iter(range(10**9))
     options = StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1)
-    state, model = State(tmp_path / "s", options=options), {}
+    state = State(tmp_path / "s", options=options)
+    model = {}
     sweep = asyncio.create_task(asyncio.sleep(0))
     for _ in range(60):
-        lease, prefix = rng.randrange(1, 4), rng.choice(b"abcde")
+        lease = rng.randrange(1, 4)
+        prefix = rng.choice(b"abcde")
         puts = {b"%c%03d" % (prefix, rng.randrange(100)): lease for _ in range(rng.choice([3, 50]))}
         puts |= {b"%c%03d" % (rng.choice(b"abcde"), rng.randrange(100)): 0 for _ in range(10)}
         await state.apply(
@@ -253,7 +256,8 @@ async def test_counts_agree_with_a_model_while_leases_are_swept(tmp_path: Path, 
             await asyncio.wait([sweep])
             await state.store.flush()
             state.close()
-            sequence, state = state.sequence, State(tmp_path / "s", options=options)
+            sequence = state.sequence
+            state = State(tmp_path / "s", options=options)
             state.sequence = sequence  # requests with an earlier number would be dropped as repeats
         if sweep.done() and rng.random() < 0.5:
             sweep = asyncio.create_task(LeaseSweeper(state.store).run())

@@ -59,15 +59,20 @@ async def test_members_agree_with_a_model_however_they_interleave_erasing_and_pr
     tmp_path: Path, seed: int
 ) -> None:
     rng = Random(seed)
-    eager, late = State(tmp_path / "eager"), State(tmp_path / "late", options=stepping(2))
+    eager = State(tmp_path / "eager")
+    late = State(tmp_path / "late", options=stepping(2))
     pruners = [Compactor(eager.store), Compactor(late.store)]
     changes: dict[bytes, list[int]] = {key: [] for key in KEYS}
     erased: set[int] = set()
     for state in (eager, late):
         await state.apply(LEVEL)
     for _ in range(120):
-        key, choice, before = rng.choice(KEYS), rng.random(), eager.store.current_revision
-        end, revision, value = rng.choice([b"", b"", b"b", b"\0"]), rng.randint(1, before), b"v" * rng.choice([1, 50])
+        key = rng.choice(KEYS)
+        choice = rng.random()
+        before = eager.store.current_revision
+        end = rng.choice([b"", b"", b"b", b"\0"])
+        revision = rng.randint(1, before)
+        value = b"v" * rng.choice([1, 50])
         for state in (eager, late):
             if choice < 0.85:
                 await (state.put(key, value) if choice < 0.7 else state.delete(key))
@@ -99,7 +104,8 @@ async def test_apply_only_records_an_erasure_and_the_work_resumes_after_a_restar
     await state.apply(erase(b"k/", b"k0"))
     assert len(rows_with(state.store.engine, SECRET)) == 600
     assert state.store.size_bytes() > size
-    hashing, working = asyncio.create_task(comparable_view(state.store)), asyncio.create_task(finish(state.store))
+    hashing = asyncio.create_task(comparable_view(state.store))
+    working = asyncio.create_task(finish(state.store))
     await until(lambda: state.store.get(schema.META_ERASED))
     assert not hashing.done(), "a hash of half an erasure would equal no other member's"
     for task in (hashing, working):
@@ -145,7 +151,9 @@ async def test_scrub_removes_erased_values_from_all_levels_during_writes(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", 2)  # a range tombstone hides the rows of `latest`
-    store, engine, numbers = state.store, state.store.engine, count()
+    store = state.store
+    engine = state.store.engine
+    numbers = count()
     engine._set({"max_bytes_for_level_base": "16384", "target_file_size_base": "16384"})
 
     async def write(prefix: bytes, value: bytes) -> None:

@@ -49,7 +49,8 @@ async def check(state: State, at: int, part: int, expected: list[int]) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 async def test_past_states_of_a_large_store_match_a_model(tmp_path: Path) -> None:
-    state, rng = State(tmp_path / "state"), Random(21)
+    state = State(tmp_path / "state")
+    rng = Random(21)
     wanted = sorted(rng.sample(range(2, CHANGES), STATES))
     live: dict[bytes, int] = {}  # key -> its last revision
     expected: dict[int, list[int]] = {}
@@ -58,7 +59,8 @@ async def test_past_states_of_a_large_store_match_a_model(tmp_path: Path) -> Non
         requests: list[PutRequest | DeleteRangeRequest] = []
         for _ in range(ENTRY):
             number = rng.randrange(KEYS)
-            key, part = name(number), number * PARTS // KEYS
+            key = name(number)
+            part = number * PARTS // KEYS
             revision += 1
             hashed[part] -= hash((key, live[key])) if key in live else 0
             if key in live and rng.random() < 0.2:

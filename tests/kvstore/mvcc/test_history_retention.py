@@ -21,7 +21,9 @@ BUDGET = 40_000_000
 @pytest.mark.timeout(1800)
 async def test_a_store_under_load_stops_growing(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
-    store, compactor, sizes = state.store, Compactor(state.store), []
+    store = state.store
+    compactor = Compactor(state.store)
+    sizes = []
     for number in range(ROUNDS):  # each round writes 10 MB, half of it in large values
         for part in range(50):
             small = [PutRequest(key=b"k%d" % at, value=os.urandom(1000)) for at in range(part * 100, part * 100 + 100)]

@@ -20,7 +20,8 @@ MB = 1_000_000
 
 async def test_size_limit_prunes_only_compacted_history(tmp_path: Path) -> None:
     state = await filled(tmp_path / "s")
-    store, now = state.store, state.time
+    store = state.store
+    now = state.time
     assert 8.9 * MB < history_bytes(store) < 9.1 * MB
     assert due_revision(store, HistoryBudget(), now) == 0
     assert due_revision(store, HistoryBudget(bytes=10 * MB), now) == 0

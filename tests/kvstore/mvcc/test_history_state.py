@@ -35,7 +35,8 @@ async def test_past_states_equal_a_model(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(history_state, "LIST_EVENTS", 5)
     monkeypatch.setattr(log, "LIST_EVENTS", 7)
     monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 3)
-    state, rng = State(tmp_path / "s"), Random(keys_max)
+    state = State(tmp_path / "s")
+    rng = Random(keys_max)
     states = await written(state, rng, 150)
     newest = len(states) - 1
     compactor = Compactor(state.store)
@@ -50,7 +51,8 @@ async def test_past_states_equal_a_model(tmp_path: Path, monkeypatch: pytest.Mon
                 expected = [kv for key, kv in sorted(states[old].items()) if contains(low, high, key)]
                 assert found == expected, (forgotten, old, low)
                 new = rng.randint(old, newest)
-                before, after = values(states[old], low, high), values(states[new], low, high)
+                before = values(states[old], low, high)
+                after = values(states[new], low, high)
                 assert [
                     tuple(None if kv is None else KeyValue.FromString(kv).value for kv in pair)
                     for pair in await joined(differences(state.store, low, high, old, new))
@@ -119,7 +121,8 @@ async def test_version_index_is_rebuilt_for_a_store_of_an_earlier_version(tmp_pa
         if not is_delete(event):
             states[-1][kv.key] = event_kv(event)
     waiting = asyncio.create_task(joined(state_at(store, b"\0", None, 30)))  # waits until the index rows are rebuilt
-    expected, compactor = await hash_kv(store, 0), Compactor(store)
+    expected = await hash_kv(store, 0)
+    compactor = Compactor(store)
     assert compactor.pending
     assert not waiting.done()
     await compactor.run()

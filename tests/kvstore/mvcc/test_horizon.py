@@ -58,8 +58,10 @@ async def test_history_retained_by_prefix_matches_a_model(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The prefixes change during the test, and pruning is interrupted at random and restarted."""
-    state, rng = State(tmp_path / "s"), Random(seed)
-    store, states = state.store, await written(state, rng, 200)
+    state = State(tmp_path / "s")
+    rng = Random(seed)
+    store = state.store
+    states = await written(state, rng, 200)
     events = store.scan(*EVENTS).rest()
     firsts = {event_key(event): 0 for _, event in events}
 
@@ -108,7 +110,8 @@ async def test_prefix_retention_works_on_a_store_of_an_earlier_version(tmp_path:
     with tarfile.open(Path(__file__).with_name("store-87eb394.tar.xz")) as archive:
         archive.extractall(tmp_path)
     state = State(tmp_path / "store-87eb394")
-    store, state.sequence = state.store, 100
+    store = state.store
+    state.sequence = 100
     assert (store.format, store.horizon, Compactor(store).pending) == (
         schema.FORMAT_SUBSCRIPTIONS,
         Horizon(revisions=(6,)),

@@ -40,7 +40,8 @@ def put(key: bytes, value: bytes) -> pb.RequestOp:
 
 
 async def test_a_large_value_is_found_through_its_event(state: State) -> None:
-    store, large = state.store, bytes(range(256)) * 100
+    store = state.store
+    large = bytes(range(256)) * 100
     revision = await state.put(b"k", large)
     await state.apply(pb.TxnRequest(success=[put(b"other", b"1"), put(b"second", large)]))
     assert raw(store, b"k") == schema.event_row(revision, 0)
@@ -83,7 +84,8 @@ async def test_view_still_sees_large_values_that_were_overwritten_or_deleted(sta
 async def test_chunks_of_a_scan_stay_small(state: State) -> None:
     for at in range(40):
         await state.put(b"k%02d" % at, bytes(64 << 10))
-    scan, sizes = state.store.scan(*schema.latest_rows(b"", None)), []
+    scan = state.store.scan(*schema.latest_rows(b"", None))
+    sizes = []
     while rows := scan.rows(1000):
         sizes.append(len(rows))
     assert sum(sizes) == 40
@@ -108,7 +110,9 @@ def format_of(store: MvccStore) -> bytes | None:
 
 async def test_format_1_store_is_readable_and_upgraded_to_format_2_by_its_first_large_put(tmp_path: Path) -> None:
     """In format 1, the rows of `latest` contain the whole KeyValue, however large it is."""
-    path, one, two = tmp_path / "s", schema.pack_u64(1), schema.pack_u64(2)
+    path = tmp_path / "s"
+    one = schema.pack_u64(1)
+    two = schema.pack_u64(2)
     old = State(path, options=StoreOptions(large_bytes=1 << 30))
     await old.put(b"k", bytes(SIZE))
     await old.store.flush()

@@ -53,8 +53,10 @@ def marks(store: MvccStore) -> list[bytes]:
 
 
 async def test_installed_snapshot_carries_the_senders_size(tmp_path: Path) -> None:
-    full, small = tmp_path / "full", tmp_path / "small"
-    sender, receiver = Side(full), Side(small)
+    full = tmp_path / "full"
+    small = tmp_path / "small"
+    sender = Side(full)
+    receiver = Side(small)
     await sender.fill(range(20), 1000)
     await receiver.fill(range(3), 100_000)
     assert receiver.store.size_bytes() > sender.store.size_bytes() > PAGE_BYTES
@@ -66,7 +68,8 @@ async def test_installed_snapshot_carries_the_senders_size(tmp_path: Path) -> No
 
 async def test_every_kind_of_write_updates_the_counted_size(tmp_path: Path) -> None:
     """After each random request, including big deletes and large revokes, the counted size matches the rows."""
-    was, deletes.BIG_DELETE = deletes.BIG_DELETE, 12
+    was = deletes.BIG_DELETE
+    deletes.BIG_DELETE = 12
     rng = random.Random(5)
     state = State(tmp_path / "s")
     try:

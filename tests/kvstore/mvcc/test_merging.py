@@ -18,7 +18,8 @@ async def test_merged_files_hold_no_deleted_rows(tmp_path: Path) -> None:
             await state.put(b"k%d" % at, os.urandom(2_000))
         await state.store.flush()
     # The history stays, so only overwritten rows of `latest` can be removed.
-    before, held = engine.size_bytes(), state_hash(state.store)
+    before = engine.size_bytes()
+    held = state_hash(state.store)
     assert before == pytest.approx(_on_disk(tmp_path / "s"), rel=0.02)
     async with engine.merging():
         await state.put(b"meanwhile")
@@ -36,7 +37,8 @@ async def test_merged_files_hold_no_deleted_rows(tmp_path: Path) -> None:
 
 async def test_large_values_are_on_the_disk_once(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
-    engine, rounds = state.store.engine, 10
+    engine = state.store.engine
+    rounds = 10
     for _ in range(rounds):
         for at in range(20):
             await state.put(b"k%d" % at, os.urandom(20_000))

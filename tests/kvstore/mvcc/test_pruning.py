@@ -42,7 +42,8 @@ async def test_pruning_keeps_exactly_the_rows_that_queries_can_reach(
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", swept)
     rng = random.Random(seed)
     state = State(tmp_path / "s")
-    store, compactor = state.store, Compactor(state.store)
+    store = state.store
+    compactor = Compactor(state.store)
     written: dict[bytes, list[tuple[int, int, bool]]] = {}  # (revision, sub, whether it is a deletion), newest first
     for _ in range(4):
         for _ in range(40):
@@ -158,7 +159,8 @@ async def test_pruning_waits_until_a_large_revoke_is_swept(
         await state.apply(
             pb.LeaseGrantRequest(ID=7, TTL=60), pb.PutRequest(key=b"later", lease=7), pb.LeaseRevokeRequest(ID=7)
         )
-    compactor, sweeper = Compactor(state.store), LeaseSweeper(state.store)
+    compactor = Compactor(state.store)
+    sweeper = LeaseSweeper(state.store)
     assert state.store.ended
     assert not compactor.pending
     await compactor.run()

@@ -23,7 +23,8 @@ async def test_range_over_many_keys_supports_sorting_limits_and_old_revisions(tm
         by_value = pb.RangeRequest(**everything, sort_target=pb.RangeRequest.VALUE)  # type: ignore[arg-type]
         found = await range_(view, by_value)
         assert [kv_pb2.KeyValue.FromString(kv).value for kv in found.kvs] == sorted(values)
-        by_value.sort_order, by_value.limit = pb.RangeRequest.DESCEND, 3
+        by_value.sort_order = pb.RangeRequest.DESCEND
+        by_value.limit = 3
         found = await range_(view, by_value)
         assert [kv_pb2.KeyValue.FromString(kv).value for kv in found.kvs] == [b"4999", b"4998", b"4997"]
         assert (found.count, found.more) == (5000, True)

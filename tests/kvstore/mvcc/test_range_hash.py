@@ -35,7 +35,8 @@ async def test_range_hashes_are_equal_on_members_that_compact_at_different_times
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(range_hash, "RANGE_VERSIONS", 6)
-    one, two = await filled(tmp_path / "1"), await filled(tmp_path / "2")
+    one = await filled(tmp_path / "1")
+    two = await filled(tmp_path / "2")
     revision = one.store.current_revision
     for state in (one, two):
         await state.apply(pb.CompactionRequest(revision=revision - 1))

@@ -20,7 +20,8 @@ async def chunks_of(state: State, request: pb.RangeRequest) -> list[RangeChunk]:
 
 
 async def test_chunks_add_up_to_the_result_of_range(tmp_path: Path) -> None:
-    state, random = State(tmp_path / "s"), Random(5)
+    state = State(tmp_path / "s")
+    random = Random(5)
     keys = [b"k%03d" % n for n in range(300)]
     await state.apply(
         *[pb.PutRequest(key=key, value=random.randbytes(random.choice([0, 9, 90, 2500]))) for key in keys]

@@ -69,7 +69,8 @@ async def test_every_long_operation_yields_to_the_event_loop(tmp_path: Path, mon
 
 async def test_cancelled_caller_waits_for_its_thread_to_finish() -> None:
     """Otherwise a member that stops during a flush would close the database while the flush is running."""
-    begun, go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go_on = threading.Event()
 
     def work() -> None:
         begun.set()

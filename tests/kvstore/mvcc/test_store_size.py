@@ -14,7 +14,8 @@ from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.kvstore.state.support import State, response
 
-MIB, GIB = 1 << 20, 1 << 30
+MIB = 1 << 20
+GIB = 1 << 30
 LARGE = b"".join(b'{"name":"service-%d","imagePullPolicy":"IfNotPresent"},' % number for number in range(300))
 
 

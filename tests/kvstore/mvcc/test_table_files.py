@@ -54,7 +54,8 @@ def use_files(monkeypatch: pytest.MonkeyPatch) -> list[TableFile]:
 async def test_ingesting_table_files_changes_no_response_event_or_row(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests
 ) -> None:
-    small, big = await filled(tmp_path / "small"), await filled(tmp_path / "big")
+    small = await filled(tmp_path / "small")
+    big = await filled(tmp_path / "big")
     expected = await small.apply(*requests)
     files = use_files(monkeypatch)
     with big.store.view() as before:

@@ -20,7 +20,8 @@ async def test_iterator_finds_the_versions_between_two_revisions(
 ) -> None:
     monkeypatch.setattr(versions, "_ROWS_MIN", rows_min)
     monkeypatch.setattr(versions, "_ROWS_MAX", rows_min)
-    state, rng = State(tmp_path / "s"), Random(rows_min)
+    state = State(tmp_path / "s")
+    rng = Random(rows_min)
     made: dict[bytes, list[int]] = {}
     for _ in range(200):
         key = rng.choice([b"a", b"a\0", b"a\0\xff", b"ab", b"b", b"\xff"])
@@ -44,7 +45,8 @@ async def test_a_hash_does_not_read_the_history(tmp_path: Path, monkeypatch: pyt
     for _ in range(300):
         await state.apply(*[pb.PutRequest(key=b"%d" % number) for number in range(20)])
     await state.apply(pb.CompactionRequest(revision=state.store.current_revision))
-    real, read = Scan.rows, 0
+    real = Scan.rows
+    read = 0
 
     def rows(self: Scan, count: int) -> list[tuple[bytes, bytes]]:
         nonlocal read

@@ -13,7 +13,8 @@ from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.mvcc.watching import Client, Watched
 
-PUT, DELETE = kv_pb2.Event.PUT, kv_pb2.Event.DELETE
+PUT = kv_pb2.Event.PUT
+DELETE = kv_pb2.Event.DELETE
 
 
 @pytest.fixture
@@ -114,7 +115,8 @@ def test_number_of_watches_per_stream_is_limited(small: Watched) -> None:
 async def test_watch_gets_only_the_events_in_its_key_range(
     watched: Watched, key: bytes, range_end: bytes, expected: list[bytes]
 ) -> None:
-    live, late = watched.client(), watched.client()
+    live = watched.client()
+    late = watched.client()
     live.create(key, range_end)
     await watched.put(*[(k, b"v") for k in (b"a", b"ab", b"b", b"b\xff", b"\xff\xff")])
     late.create(key, range_end, start_revision=1)
@@ -281,7 +283,8 @@ async def test_many_resuming_watchers_share_one_read_of_the_store(
     monkeypatch.setattr(EventSearch, "step", step)
     small.client().create(b"k", b"l", start_revision=2)
     await small.sync()
-    alone, reads = reads, []
+    alone = reads
+    reads = []
     clients = [small.client() for _ in range(50)]
     for client in clients:
         client.create(b"k", b"l", start_revision=2)
@@ -305,7 +308,8 @@ async def test_prev_kv_is_from_the_previous_revision_if_a_txn_changes_a_key_twic
     live = watched.client()
     live.create(b"a", prev_kv=True)
     delete = pb.DeleteRangeRequest(key=b"a", range_end=b"\0")
-    nested_put, nested_delete = pb.TxnRequest(), pb.TxnRequest()
+    nested_put = pb.TxnRequest()
+    nested_delete = pb.TxnRequest()
     nested_put.success.add().request_put.CopyFrom(pb.PutRequest(key=b"a", value=b"2"))
     nested_delete.success.add().request_delete_range.CopyFrom(pb.DeleteRangeRequest(key=b"a"))
     txn = pb.TxnRequest()
@@ -380,7 +384,8 @@ async def test_the_delete_at_the_compaction_revision_is_seen(watched: Watched) -
 
 async def test_slow_watcher_overtaken_by_compaction_is_canceled_and_never_skips_events(small: Watched) -> None:
     """Regression test for etcd#17529."""
-    slow, quick = small.client(), small.client()
+    slow = small.client()
+    quick = small.client()
     slow.create(b"k")
     quick.create(b"k")
     slow.sink.stuck = True

@@ -79,7 +79,8 @@ class Watch:
         if response.fragment:
             assert self.request.fragment
             return
-        events, self.pieces = self.pieces, []
+        events = self.pieces
+        self.pieces = []
         by_revision: dict[int, list[kv_pb2.Event]] = {}
         for event in events:
             by_revision.setdefault(event.kv.mod_revision, []).append(event)
@@ -192,7 +193,8 @@ class Run:
         )
 
     def create(self, client: Client, watches: dict[int, Watch], request: pb.WatchCreateRequest) -> None:
-        stuck, client.sink.stuck = client.sink.stuck, False
+        stuck = client.sink.stuck
+        client.sink.stuck = False
         self.read(client, watches)
         client.stream.create(request)
         [created, *rest] = client.take()

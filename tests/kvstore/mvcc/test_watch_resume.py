@@ -53,7 +53,8 @@ async def test_resumed_watch_is_canceled_if_a_restore_skipped_its_revisions(watc
 
 
 async def test_progress_is_sent_after_a_compaction_only_if_the_watch_requests_it(watched: Watched) -> None:
-    ours, etcds = watched.client(), watched.client()
+    ours = watched.client()
+    etcds = watched.client()
     ours.create(b"quiet", compaction_progress=True)
     etcds.create(b"quiet", progress_notify=True)
     watched.hub.tick(1)

@@ -111,7 +111,8 @@ async def test_watch_with_a_future_start_revision_sees_no_older_events_after_a_s
 
 async def test_watch_is_canceled_if_the_snapshot_has_compacted_its_events(pair: Pair) -> None:
     """A client that would miss events must learn of it, so that it can list the keys again."""
-    behind, ahead = pair.follower.client(), pair.follower.client()
+    behind = pair.follower.client()
+    ahead = pair.follower.client()
     behind.create(*EVERYTHING)
     ahead.create(*EVERYTHING, start_revision=6)
     await pair.put(b"a")
@@ -217,7 +218,8 @@ async def test_watch_created_while_an_entry_is_being_applied_misses_nothing(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Apply collects no events for that entry, because no watch was open when it began."""
-    watched, settle = pair.leader, WriteGroup.settle
+    watched = pair.leader
+    settle = WriteGroup.settle
     clients: list[Client] = []
 
     async def settle_late(group: WriteGroup) -> None:

@@ -41,7 +41,8 @@ class Sink:
         self._queued = 0
 
     def take(self) -> list[pb.WatchResponse]:
-        messages, self.messages = self.messages, []
+        messages = self.messages
+        self.messages = []
         return [pb.WatchResponse.FromString(message) for message in messages]
 
 

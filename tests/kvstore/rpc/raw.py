@@ -13,7 +13,11 @@ from tests.kvstore.rpc.ends import SECONDS
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, PRIORITY, RST, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
-END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY_FLAG = 1, 1, 4, 8, 32
+END_STREAM = 1
+ACK = 1
+END_HEADERS = 4
+PADDED = 8
+PRIORITY_FLAG = 32
 NO_ERROR, PROTOCOL, INTERNAL, FLOW_CONTROL, SETTINGS_TIMEOUT, STREAM_CLOSED, FRAME_SIZE = range(7)
 REFUSED, CANCEL, COMPRESSION, CONNECT, ENHANCE_YOUR_CALM = range(7, 12)
 
@@ -49,7 +53,8 @@ def block(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
 def _string(raw: bytes) -> bytes:
     if len(raw) < 127:
         return bytes([len(raw)]) + raw
-    length, rest = len(raw) - 127, b""
+    length = len(raw) - 127
+    rest = b""
     while length >= 128:
         rest += bytes([length % 128 + 128])
         length //= 128

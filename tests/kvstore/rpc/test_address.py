@@ -11,7 +11,9 @@ from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.rpc.server.sockets import IDLE_SECONDS, PROBE_SECONDS, PROBES, can_listen, listen
 
 # ELSEWHERE is never a local address, because it is reserved for documentation (RFC 3849).
-HERE, ALSO_HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2", "2001:db8::1"
+HERE = "127.0.0.1"
+ALSO_HERE = "127.0.0.2"
+ELSEWHERE = "2001:db8::1"
 
 
 @pytest.fixture

@@ -254,6 +254,7 @@ async def test_stream_keeps_working_during_the_grace_period(ends: Ends) -> None:
     await soon(stopping)
 
 
+@pytest.mark.slow
 async def test_keepalive_pings_do_not_disturb_a_long_call(ends: Ends) -> None:
     """With pings at the highest rate that gRPC's client allows, neither end closes the connection."""
     arguments = [

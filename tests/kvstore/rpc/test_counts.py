@@ -15,12 +15,10 @@ from kvstore.rpc import FRONTS, ServerOptions, make_server
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.local import Origin
 
-PUT, WATCH, LIST, SNAPSHOT = (
-    "/etcdserverpb.KV/Put",
-    "/etcdserverpb.Watch/Watch",
-    "/etcdserverpb.Cluster/MemberList",
-    "/etcdserverpb.Maintenance/Snapshot",
-)
+PUT = "/etcdserverpb.KV/Put"
+WATCH = "/etcdserverpb.Watch/Watch"
+LIST = "/etcdserverpb.Cluster/MemberList"
+SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 SECONDS = 20.0
 
 

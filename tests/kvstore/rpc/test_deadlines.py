@@ -257,7 +257,8 @@ async def test_handler_generator_is_closed_when_its_client_cancels(ends: Ends) -
 
 async def test_deadline_stops_a_handler_that_is_blocked_on_writing(ends: Ends) -> None:
     """The handler is blocked because its client does not read."""
-    began, cancelled = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    cancelled = asyncio.Event()
 
     async def flood(request: bytes, context: Any) -> AsyncIterator[bytes]:
         began.set()

@@ -248,7 +248,8 @@ async def test_ping_with_each_data_frame_is_not_treated_as_a_flood(raw: Raw) -> 
     """grpc-go pings whenever data arrives and no ping is outstanding, even long after the response was queued."""
     front = await raw(max_request_bytes=4 << 20)
     async with await Socket.open(front.port) as peer:
-        size, body = 3 << 20, 0
+        size = 3 << 20
+        body = 0
         front.answers[b"large"] = b"x" * size
         peer.send(call(1, b"large"))
         is_pinging = has_ended = False

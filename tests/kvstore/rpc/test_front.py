@@ -43,7 +43,8 @@ async def test_error_for_a_port_in_use_names_the_address() -> None:
 
 
 async def test_two_servers_do_not_share_a_port() -> None:
-    first, second = make_server(), make_server()
+    first = make_server()
+    second = make_server()
     [url] = await first.start(["http://127.0.0.1:0"])
     with pytest.raises(OSError, match="already in use"):
         await second.start([url])

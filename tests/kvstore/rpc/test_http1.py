@@ -338,6 +338,7 @@ async def takes_a_place(opened: Port) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "part", [b"GET /x HT", b"POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nab"], ids=["head", "body"]
 )
@@ -376,6 +377,7 @@ def test_idle_connection_and_slow_handler_are_not_evicted(run: Callable[[Awaitab
     run(test())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tls", "is_needed"),
     [

@@ -28,7 +28,9 @@ class Server:
         self.now = 0.0
         self.connection = Connection(ServerOptions(**options), lambda: self.now)
         self.outbox = self.connection.outbox
-        self.heads, self.bodies, self.whole = {}, {}, []
+        self.heads = {}
+        self.bodies = {}
+        self.whole = []
         if hello:
             self.feed(frame(SETTINGS))
 
@@ -36,7 +38,8 @@ class Server:
         self.connection.receive(data, self)
 
     def on_request(self, stream_id, head):
-        self.heads[stream_id], self.bodies[stream_id] = head, b""
+        self.heads[stream_id] = head
+        self.bodies[stream_id] = b""
 
     def on_data(self, stream_id, data, is_last):
         self.bodies[stream_id] += data
@@ -63,8 +66,11 @@ def test_responses_arrive_intact_while_windows_change_and_calls_are_cancelled(se
         server = Server(hello=False, stream_window_bytes=65_535, connection_window_bytes=100_000)
         client = ngh2.Connection(ngh2.Role.CLIENT)
         client.initiate_connection({})
-        up, down = client.data_to_send().removeprefix(PREFACE), b""
-        asked, events, steps = {}, [], 0
+        up = client.data_to_send().removeprefix(PREFACE)
+        down = b""
+        asked = {}
+        events = []
+        steps = 0
         while steps < 100 or up or down or server.whole or server.outbox.has_more or client.want_write:
             steps += 1
             choice = rng.randrange(12 if steps < 100 else 7)

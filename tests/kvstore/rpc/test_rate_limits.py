@@ -103,7 +103,8 @@ async def test_held_call_is_released_by_a_timer_and_does_not_reduce_its_clients_
 
 
 async def test_too_many_messages_slow_the_connection() -> None:
-    limiter, stream = Limited().limiter, Mock(peer="loud")
+    limiter = Limited().limiter
+    stream = Mock(peer="loud")
     limiter.received(stream, RATE)
     assert not stream.slow_down.called
     limiter.received(stream, 1)
@@ -121,7 +122,9 @@ async def test_state_of_idle_clients_is_evicted() -> None:
 async def test_throttled_connections_are_read_round_robin_without_losing_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slow_reading, "TURN_SECONDS", 0)
     monkeypatch.setattr(slow_reading, "PIECE_BYTES", 2)
-    turns, received, readers = Turns(asyncio.get_running_loop()), [], {}
+    turns = Turns(asyncio.get_running_loop())
+    received = []
+    readers = {}
     transports = {name: Mock(is_closing=lambda: False) for name in "ab"}
     for name, transport in transports.items():
 

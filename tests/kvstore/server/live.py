@@ -31,7 +31,8 @@ from tests.support.clock import StallFreeClock
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
-HEARTBEAT_MS, ELECTION_MS = 30, 300
+HEARTBEAT_MS = 30
+ELECTION_MS = 300
 WAIT_SECONDS = 30.0  # a hanging test fails after this time
 
 

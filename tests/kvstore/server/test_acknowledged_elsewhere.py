@@ -21,7 +21,8 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_write(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, behind = await live.leader(), await live.follower()
+        leader = await live.leader()
+        behind = await live.follower()
         deliver = drop_entries(leader, behind.server.member_id)
         revision = (await leader.kv.Put(pb.PutRequest(key=b"acknowledged-key"))).header.revision
         lease = await leader.stub_lease.LeaseGrant(pb.LeaseGrantRequest(TTL=600))
@@ -44,7 +45,8 @@ async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_
 
 async def test_txn_of_comparisons_alone_sees_the_write_unless_it_has_only_serializable_reads(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, behind = await live.leader(), await live.follower()
+        leader = await live.leader()
+        behind = await live.follower()
         await behind.kv.Put(pb.PutRequest(key=b"lock"))
         deliver = drop_entries(leader, behind.server.member_id)
         deleted = await leader.kv.DeleteRange(pb.DeleteRangeRequest(key=b"lock"))
@@ -65,7 +67,8 @@ async def test_txn_of_comparisons_alone_sees_the_write_unless_it_has_only_serial
 async def test_follower_acknowledges_an_auth_change_only_after_asking_the_leader(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         follower = await live.follower()
-        transport, send = follower.server.transport, follower.server.transport.send
+        transport = follower.server.transport
+        send = follower.server.transport.send
         transport.send = lambda messages: send([one for one in messages if not isinstance(one, ReadIndex)])
         call = asyncio.ensure_future(AuthStub(follower._channel).RoleAdd(pb.AuthRoleAddRequest(name="r")))
         await until(lambda: "r" in follower.server.auth.table.roles and follower.server.reads._callers, "it waits")

@@ -96,13 +96,15 @@ def test_no_text_of_any_request_is_described_unless_it_is_a_name() -> None:
             assert SECRET not in str(Description(message_type, request, kind_of(method)).fields), method
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front", FRONTS)
 async def test_every_rpc_is_recorded_when_allowed_and_when_denied(
     tmp_path: Path, front: str, logged: list[Any]
 ) -> None:
     """test_rbac.py ensures that every RPC has a case."""
     cases = list({case.method: case for case in reversed(rbac.CASES)}.values())
-    expected, tokens = set(), set()
+    expected = set()
+    tokens = set()
     async with audited(tmp_path, AuditSettings(tmp_path / "audit", EVERYTHING), front) as proofs:
         await rbac.set_up(proofs.as_root, PASSWORD)
         side = rbac.Side(proofs.as_root)
@@ -135,6 +137,7 @@ def post(address: str, path: str, body: str | None, **headers: str) -> tuple[int
         return response.status, (response.read() if body is None else response.readline()).decode()
 
 
+@pytest.mark.slow
 def test_every_route_is_recorded_when_allowed_and_when_denied(tmp_path: Path) -> None:
     (tmp_path / "policy").write_text("rules: [{}]")
     peer = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -193,7 +196,8 @@ async def join(peer: str) -> None:
 async def test_keys_stay_text_and_outcomes_are_true(tmp_path: Path) -> None:
     odd = 'a\n"\x1b\\'
     async with audited(tmp_path, AuditSettings(tmp_path / "audit")) as proofs:
-        kv, retry = KVStub(proofs.channel), (("idempotency-key", "once"),)
+        kv = KVStub(proofs.channel)
+        retry = (("idempotency-key", "once"),)
         for key in (odd.encode(), (odd + "é").encode(), b"\xff\n"):
             await kv.Put(pb.PutRequest(key=key, value=b"v"), metadata=retry if key.isascii() else ())
         await kv.Range(pb.RangeRequest(key=b"k"))
@@ -284,7 +288,8 @@ async def test_rule_for_a_queue_covers_attempts_and_signals(tmp_path: Path) -> N
         tasks: Any = TasksStub(proofs.channel)
         for queue in ("mail", "other"):
             await tasks.Submit(tasks_pb2.TaskSubmitRequest(tasks=[Task(id=queue, queue=queue)]))
-            attempt, signal = {"id": queue, "token": 1}, {"request_signal": {"id": queue, "name": "go"}}
+            attempt = {"id": queue, "token": 1}
+            signal = {"request_signal": {"id": queue, "name": "go"}}
             for method, request in (
                 (tasks.Complete, tasks_pb2.TaskCompleteRequest(**attempt)),
                 (tasks.Fail, tasks_pb2.TaskFailRequest(**attempt)),
@@ -322,10 +327,12 @@ def test_rule_with_a_prefix_covers_requests_without_its_key(message: Any, covere
 
 
 async def test_refused_token_names_its_user_and_expiry_of_a_stream_is_no_denial(tmp_path: Path) -> None:
-    signer, user = Signer("https://127.0.0.1:1"), f"oidc:{SUBJECT}"
+    signer = Signer("https://127.0.0.1:1")
+    user = f"oidc:{SUBJECT}"
     auth = AuthSettings(bcrypt_cost=4, oidc=OidcOptions(signer.url, ("kvstore",)))
     async with audited(tmp_path, AuditSettings(tmp_path / "audit"), auth=auth) as proofs:
-        server, leases = proofs._server, LeaseStub(proofs.channel)
+        server = proofs._server
+        leases = LeaseStub(proofs.channel)
         server.auth._issuers.by_url[signer.url].tokens.use_keys(signer.key_set())
         await rbac.set_up(proofs.as_root, PASSWORD)
         token = (("authorization", "bearer " + signer.token(nbf=0, exp=2000)),)
@@ -387,7 +394,8 @@ def test_blocked_pipe_drops_events_and_reports_their_number(tmp_path: Path, smal
 async def test_requests_are_refused_until_the_stream_can_be_written(tmp_path: Path) -> None:
     (path := tmp_path / "audit").symlink_to("/dev/full")
     async with audited(tmp_path, AuditSettings(path, refuses=True)) as proofs:
-        kv, stream = KVStub(proofs.channel), record.STREAM.get()
+        kv = KVStub(proofs.channel)
+        stream = record.STREAM.get()
         assert stream is not None
         await kv.Put(pb.PutRequest(key=b"before"))
         await until(lambda: stream.is_failing)

@@ -163,7 +163,8 @@ def test_demoted_voter_is_chosen_from_the_zone_with_the_most_voters() -> None:
 
 def when_back(members: list[ObservedMember]) -> tuple[str, int]:
     """Return the voters' zones a minute after zone c has recovered, and the number of promotions and demotions."""
-    pilot, changes = Autopilot(7), 0
+    pilot = Autopilot(7)
+    changes = 0
     for now in range(70):
         for plan in pilot.make_plans(
             now, 0, [replace(one, is_connected=one.zone != "c" or now > 9) for one in members], 3
@@ -325,6 +326,7 @@ def changes() -> tuple[int, int]:
     return sum([world.play() for world in worlds]), sum([world.demoted for world in worlds])
 
 
+@pytest.mark.slow
 def test_promotions_and_demotions_are_safe_under_random_failures() -> None:
     promoted, demoted = changes()
     assert promoted > 30

@@ -97,6 +97,7 @@ async def test_job_reports_all_its_warnings(
     assert "old backups: locked; the backup folder has vanished" in (await back_up(member, keep=1))["warning"]
 
 
+@pytest.mark.slow
 async def test_job_reports_what_it_has_deleted(member: LiveMember, tmp_path: Path) -> None:
     results = [await back_up(member) for _ in range(3)]
     assert not any("deleted" in one for one in results)
@@ -168,7 +169,8 @@ async def test_trial_restore_of_an_encrypted_backup_stays_in_the_data_directory(
         scratch.append((Path(folder.name).parent, bool(os.listdir(folder.name))))
         cleanup(folder)
 
-    scratch, cleanup = [], backup_job.tempfile.TemporaryDirectory.cleanup
+    scratch = []
+    cleanup = backup_job.tempfile.TemporaryDirectory.cleanup
     monkeypatch.setattr(backup_job.tempfile.TemporaryDirectory, "cleanup", note)
     await back_up(member, try_restore=True)
     assert scratch == [(member.config.data_dir, True), (member.config.data_dir, False)]
@@ -200,6 +202,7 @@ def test_pruning_deletes_only_older_readable_backups_of_this_cluster(tmp_path: P
     assert [one.header for one in list_backups(folder)] == [None, *sorted(kept, key=lambda one: one.time_ns)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep", [3, 0])
 async def test_each_schedule_keeps_its_own_backups(member: LiveMember, tmp_path: Path, keep: int) -> None:
     async with Client(member.url) as client:

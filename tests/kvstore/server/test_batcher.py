@@ -20,7 +20,9 @@ from kvstore.state.command import Op, decode_batch, encode_batch, encode_request
 from raft.errors import NotLeader
 from raft.round_trip import IN_FLIGHT_MAX
 
-ME, OTHER, BOOT = 7, 8, 3
+ME = 7
+OTHER = 8
+BOOT = 3
 LIMIT = 512 * 1024
 
 

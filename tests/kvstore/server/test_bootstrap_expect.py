@@ -80,6 +80,7 @@ async def start(live: Live, config: ServerConfig) -> LiveMember:
     return member
 
 
+@pytest.mark.slow
 async def test_three_members_bootstrap_a_fourth_joins_and_a_wiped_member_is_refused(tmp_path: Path) -> None:
     async with Live(tmp_path, 0) as live:
         first, second, third = configs(live, "m1", "m2", "m3")
@@ -106,7 +107,8 @@ async def test_three_members_bootstrap_a_fourth_joins_and_a_wiped_member_is_refu
 async def test_member_that_crashed_after_its_promise_completes_the_bootstrap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write, ended = bootstrap._write_promise, []
+    write = bootstrap._write_promise
+    ended = []
 
     def write_and_end(path: Path, promise: str) -> None:
         write(path, promise)

@@ -66,6 +66,7 @@ async def published(live: Live) -> None:
     await until(lambda: all(member.server.published.is_set() for member in live.running), "all have published")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew", [FAR, -FAR])
 async def test_leader_with_a_wrong_clock_does_not_move_cluster_time(tmp_path: Path, skew: int) -> None:
     live = Live(tmp_path, 3, **CALM)
@@ -91,6 +92,7 @@ async def test_leader_with_a_wrong_clock_does_not_move_cluster_time(tmp_path: Pa
     assert {line["member"] for line in logged if line.get("ahead_seconds")} == {"m3"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skews", [(0, 0, FAR), (0, FAR), (0, -FAR)], ids=str)
 async def test_first_entries_after_hours_of_downtime_have_the_right_time(
     tmp_path: Path, skews: tuple[int, ...]
@@ -120,6 +122,7 @@ async def test_leader_with_a_wrong_clock_keeps_cluster_time_if_peers_do_not_repo
                 await client.correct_time()
 
 
+@pytest.mark.slow
 async def test_cluster_time_that_has_run_ahead_can_be_corrected(tmp_path: Path) -> None:
     def from_now(time_ms: int) -> int:
         return round((time_ms * 10**6 - time.time_ns()) / HOUR)

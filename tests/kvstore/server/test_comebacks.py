@@ -40,7 +40,8 @@ async def reset_to_older_copy(member: LiveMember, copy: Path) -> None:
 
 async def test_member_that_lost_acknowledged_entries_exits_and_refuses_to_restart(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, member = await live.leader(), await live.follower()
+        leader = await live.leader()
+        member = await live.follower()
         await reset_to_older_copy(member, tmp_path / "copy")
         await member.start()
         await until(lambda: member.failed is not None, "it exits")
@@ -53,7 +54,8 @@ async def test_member_that_lost_acknowledged_entries_exits_and_refuses_to_restar
 
 async def test_rolled_back_member_exits_once_and_then_works_if_a_new_leader_catches_it_up(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, member = await live.leader(), await live.follower()
+        leader = await live.leader()
+        member = await live.follower()
         await reset_to_older_copy(member, tmp_path / "copy")
         await leader.server.move_leader(next(one.id for one in live.running if one is not leader))
         await member.start()
@@ -68,6 +70,7 @@ async def test_rolled_back_member_exits_once_and_then_works_if_a_new_leader_catc
         assert (await member.kv.Range(pb.RangeRequest(key=b"a", range_end=b"z"))).count == 2
 
 
+@pytest.mark.slow
 async def test_cloned_member_is_logged_as_running_twice_but_a_restarted_member_is_not(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -87,9 +90,12 @@ async def test_cloned_member_is_logged_as_running_twice_but_a_restarted_member_i
         assert member.failed is None
 
 
+@pytest.mark.slow
 async def test_a_member_that_was_moved_while_it_was_down_starts_at_its_new_address(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, member, url = await live.leader(), await live.follower(), free_url()
+        leader = await live.leader()
+        member = await live.follower()
+        url = free_url()
         await member.stop()
         await leader.cluster.MemberUpdate(pb.MemberUpdateRequest(ID=member.id, peerURLs=[url]))
         member.config = live.config(member.config.name, url, listen_client_urls=(member.url,))

@@ -5,7 +5,8 @@ import pytest
 from kvstore.server.requests.entry_clock import Bounds, EntryClock
 
 SECOND = 1_000_000_000
-NOW, FAR = 10_000 * SECOND, 5000 * SECOND
+NOW = 10_000 * SECOND
+FAR = 5000 * SECOND
 
 
 class Member:

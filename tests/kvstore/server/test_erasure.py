@@ -38,6 +38,7 @@ async def leak(client: Client, members: list[LiveMember]) -> None:
     await client.delete("s/small")
 
 
+@pytest.mark.slow
 async def test_erased_value_is_in_no_file_or_response_and_other_data_is_intact(tmp_path: Path) -> None:
     async with Live(tmp_path, 3, log_segment_bytes=16 << 10) as live, Client(live.running[0].url) as client:
         leader = await live.leader(healthy=False)
@@ -75,12 +76,14 @@ async def test_erased_value_is_in_no_file_or_response_and_other_data_is_intact(t
         assert (await client.erase_history("s/", prefix=True, dry_run=True)).values == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_snapshot", [False, True])
 async def test_member_that_was_down_performs_the_erasure_when_it_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_snapshot: bool
 ) -> None:
     async with Live(tmp_path, 3, initial_corrupt_check=True) as live:
-        down, leader = await live.follower(), await live.leader()
+        down = await live.follower()
+        leader = await live.leader()
         async with Client(leader.url) as client:
             await leak(client, live.running)
             await down.server.linearizable()
@@ -108,7 +111,8 @@ async def test_erasure_waits_for_disk_space_open_reads_and_frozen_copies(
             return any(text in one.problem + one.activity for one in (await client.erasures()).pending(1))
 
         await leak(client, [member])
-        frozen, view = await server.snapshots.take(), server.store.view()
+        frozen = await server.snapshots.take()
+        view = server.store.view()
         with monkeypatch.context() as patch:
             patch.setattr(room, "free_disk_bytes", lambda _: 1000)
             with pytest.raises(errors.ClientError, match=r"not enough disk space to erase history.*on member m1"):

@@ -71,7 +71,8 @@ async def test_idempotency_keys_work_on_both_grpc_servers_and_over_http(member: 
     handover = Http1Handover(Access(None, Gateway(member.local, 1 << 20)))
     listener = Http1Listener(handover)
     [url] = await listener.start(["http://127.0.0.1:0"])
-    port, body = int(url.rpartition(":")[2]), json.dumps({"key": "YQ==", "value": "MQ==", "prev_kv": True}).encode()
+    port = int(url.rpartition(":")[2])
+    body = json.dumps({"key": "YQ==", "value": "MQ==", "prev_kv": True}).encode()
     status, repeat = await post(port, "/v3/kv/put", body, Idempotency_Key="k")
     assert (status, repeat["header"]["revision"], "prev_kv" in repeat) == (200, "2", False)
     assert (await post(port, "/v3/kv/put", body, Idempotency_Key="ä"))[1]["message"] == BAD_KEY.message
@@ -113,7 +114,8 @@ async def test_lock_does_not_pass_its_idempotency_key_to_its_inner_requests(call
 
 async def test_repeated_request_is_checked_against_the_password_and_current_permissions(member: RunningMember) -> None:
     channel = grpc.aio.insecure_channel(member.url.removeprefix("http://"))
-    root, ann = Caller(channel), Caller(channel)
+    root = Caller(channel)
+    ann = Caller(channel)
     for name in ("root", "ann"):
         user = pb.AuthUserAddRequest(name=name, password="secret")
         assert await root("Auth/UserAdd", user, name) == await root("Auth/UserAdd", user, name)
@@ -141,6 +143,7 @@ async def test_repeated_request_is_checked_against_the_password_and_current_perm
     await channel.close()
 
 
+@pytest.mark.slow
 async def test_idempotency_key_survives_leader_changes_restarts_snapshots_and_restores(tmp_path: Path) -> None:
     async def check(member: LiveMember) -> None:
         assert [
@@ -150,7 +153,8 @@ async def test_idempotency_key_survives_leader_changes_restarts_snapshots_and_re
         assert member.server.store.current_revision == 4
 
     async with Live(tmp_path, 3) as live:
-        leader, follower = await live.leader(), await live.follower()
+        leader = await live.leader()
+        follower = await live.follower()
         await leader.kv.Put(PUT)
         first = [
             await caller(follower)("KV/Put", PUT, "put"),
@@ -201,7 +205,8 @@ async def test_stored_responses_cannot_exhaust_the_quota_and_a_full_store_still_
     quota = 4 << 20
     async with Live(tmp_path, 1, quota_backend_bytes=quota, auto_compaction_at_quota=False) as live:
         [member] = live.running
-        call, server = caller(member), member.server
+        call = caller(member)
+        server = member.server
         await call("KV/Put", pb.PutRequest(key=b"large", value=bytes(1 << 20)))
         read = pb.TxnRequest(success=[{"request_put": PUT}, {"request_range": {"key": b"large"}}])
         first = [await call("KV/Txn", read, f"k{at}") for at in range(5)]
@@ -219,7 +224,8 @@ async def test_stored_responses_cannot_exhaust_the_quota_and_a_full_store_still_
 async def test_erasure_removes_a_value_from_stored_responses(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         [member] = live.running
-        call, secret = caller(member), b"7f3a9c1e5b2d8046"
+        call = caller(member)
+        secret = b"7f3a9c1e5b2d8046"
         for size in (0, schema.LARGE_BYTES):
             await call("KV/Put", pb.PutRequest(key=b"a", value=secret + bytes(size)))
             await call("KV/DeleteRange", pb.DeleteRangeRequest(key=b"a", prev_kv=True), f"k{size}")

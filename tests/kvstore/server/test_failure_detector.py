@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
 from kvstore.gossip.messages import Kind, Message, State, Update
@@ -23,7 +24,8 @@ def known(member: LiveMember) -> dict[int, State]:
 
 def cut(one: LiveMember, other: LiveMember) -> None:
     """Drop the calls from `one` to `other`, and make `one` see no connection to `other`."""
-    calls, ask = one.server.leader_calls, one.server.leader_calls.ask
+    calls = one.server.leader_calls
+    ask = one.server.leader_calls.ask
 
     async def asking(member: int, *rest: Any) -> bytes:
         if member == other.id:
@@ -35,6 +37,7 @@ def cut(one: LiveMember, other: LiveMember) -> None:
     one.server.peers.connected_since = lambda member: None if member == other.id else since(member)  # type: ignore[method-assign]
 
 
+@pytest.mark.slow
 async def test_member_counts_as_reachable_while_any_peer_reaches_it(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         one, lost, other = live.running

@@ -84,6 +84,7 @@ async def test_single_member_has_the_newest_feature_level_at_revision_1(tmp_path
         assert (store.feature_level, store.format, store.current_revision) == (8, schema.FORMAT_FINISHED_LIMIT, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("all_restart", [False, True])
 async def test_feature_level_is_set_even_if_the_first_leader_stops_before_proposing_it(
     live: Live, all_restart: bool
@@ -127,7 +128,8 @@ async def test_cluster_bootstrapped_with_an_older_member_stays_at_its_feature_le
 async def test_only_a_task_that_needs_it_raises_the_feature_level_of_an_upgraded_cluster(live: Live) -> None:
     await create_as_older_release(live)
     await start(*live.members.values())
-    leader, down = await live.leader(), await live.follower()
+    leader = await live.leader()
+    down = await live.follower()
     await leader.kv.Put(pb.PutRequest(key=b"key"))
     assert levels(live) == {0}
     await down.stop()
@@ -141,10 +143,12 @@ async def test_only_a_task_that_needs_it_raises_the_feature_level_of_an_upgraded
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
 
 
+@pytest.mark.slow
 async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live) -> None:
     await create_as_older_release(live)
     await start(*live.members.values())
-    leader, down = await live.leader(), await live.follower()
+    leader = await live.leader()
+    down = await live.follower()
     await down.stop()
     async with Client(leader.url, timeout=30) as client:
         with pytest.raises(Unavailable, match=f"member {down.config.name} is unreachable"):

@@ -20,7 +20,10 @@ from raft.transport.snapshot_codec import Piece, decode_piece, encode_piece
 from tests.kvstore.server.snapshot_support import Side, transfer
 from tests.kvstore.state.support import state_hash
 
-FIRST, SECOND, STRANGER, NEW = 5, 6, 7, 8
+FIRST = 5
+SECOND = 6
+STRANGER = 7
+NEW = 8
 
 
 @final
@@ -144,6 +147,7 @@ async def test_fetch_fails_if_all_sources_are_unreachable(sides: dict[int, Side]
         source.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["../CURRENT", "CURRENT", "/etc/passwd", "1.sst/..", "1.sst\n", "MANIFEST-000005"])
 async def test_only_immutable_store_files_can_be_requested_by_name(sides: dict[int, Side], name: str) -> None:
     sources = Sources(sides)

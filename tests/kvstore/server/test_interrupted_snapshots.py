@@ -26,9 +26,12 @@ async def send(sender, reader, begin):
 
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["replaced", "cancelled"])
 async def test_snapshot_can_be_sent_again_after_an_aborted_transfer(tmp_path, is_cancelled):
-    sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
+    sender = Side(tmp_path / "sender")
+    receiver = Side(tmp_path / "receiver")
     await sender.fill(range(3))
-    writer, has_begun, may_end = receiver.snapshots.incoming(), threading.Event(), threading.Event()
+    writer = receiver.snapshots.incoming()
+    has_begun = threading.Event()
+    may_end = threading.Event()
     finish = writer.finish
     writer.finish = lambda: (has_begun.set(), may_end.wait(30), finish())
 
@@ -54,7 +57,8 @@ async def test_snapshot_can_be_sent_again_after_an_aborted_transfer(tmp_path, is
 
 
 async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(tmp_path, monkeypatch):
-    sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
+    sender = Side(tmp_path / "sender")
+    receiver = Side(tmp_path / "receiver")
     await sender.fill(range(3))
     with closing(await sender.snapshots.take()) as reader:
         await copy(reader, receiver.snapshots.incoming(), meta_of(reader, sender))
@@ -72,7 +76,8 @@ async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(t
 
 
 async def test_snapshot_at_the_index_of_the_state_in_use_is_refused_until_the_next_write(tmp_path):
-    sender, receiver = Side(tmp_path / "sender"), Side(tmp_path / "receiver")
+    sender = Side(tmp_path / "sender")
+    receiver = Side(tmp_path / "receiver")
     await sender.fill(range(3))
     with closing(await sender.snapshots.take()) as reader:
         await copy(reader, receiver.snapshots.incoming(), meta_of(reader, sender))

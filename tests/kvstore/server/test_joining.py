@@ -86,9 +86,11 @@ async def test_member_joins_through_a_follower_and_restarts_without_the_join_add
         assert [(one.name, list(one.peerURLs)) for one in listed if one.isLearner] == [("m4", [peer_url(new)])]
 
 
+@pytest.mark.slow
 async def test_several_learners_join_while_a_voter_is_down(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
-        leader, down = await live.leader(), await live.follower()
+        leader = await live.leader()
+        down = await live.follower()
         await down.stop()
         for name in ("m4", "m5", "m6"):
             await joined(live, joining(live, name, "http://127.0.0.1:1", peer_url(leader)))
@@ -131,7 +133,8 @@ async def test_join_error_explains_each_kind_of_wrong_address(tmp_path: Path) ->
 
 async def test_a_member_of_another_cluster_or_without_its_data_is_refused(tmp_path: Path) -> None:
     async with Live(tmp_path / "a", 1) as live, Live(tmp_path / "b", 1) as other:
-        leader, stranger = await live.leader(), await other.leader()
+        leader = await live.leader()
+        stranger = await other.leader()
         new = await joined(live, joining(live, "m2", peer_url(leader)))
         await new.stop()
         elsewhere = replace(new.config, join=(peer_url(stranger),))
@@ -166,6 +169,7 @@ async def test_with_authentication_a_newcomer_needs_a_certificate_or_a_token(tmp
         leader.server.store.auth.enabled = False
 
 
+@pytest.mark.slow
 async def test_join_token_admits_only_one_member_and_expires(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
         asked = await live.follower()
@@ -235,10 +239,12 @@ async def test_disabled_autopilot_promotes_no_learner(tmp_path: Path, monkeypatc
         assert new.server.is_learner
 
 
+@pytest.mark.slow
 async def test_standby_learner_replaces_an_unreachable_voter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     async with Live(tmp_path, 3, voters_max=3, replace_after=1.0) as live:
-        leader, lost = await live.leader(), await live.follower()
+        leader = await live.leader()
+        lost = await live.follower()
         spare = await joined(live, joining(live, "m4", peer_url(leader), vote_after=0.1))
         await until(
             lambda: "is a standby learner" in " ".join(plan.text for plan in leader.server.autopilot.plans),
@@ -264,6 +270,7 @@ async def test_standby_learner_replaces_an_unreachable_voter(tmp_path: Path, mon
         await until(lambda: not lost.server.is_learner, "it votes again")
 
 
+@pytest.mark.slow
 async def test_surplus_voter_becomes_a_standby_learner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(autopilot_loop, "POLL_SECONDS", 0.05)
     monkeypatch.setattr(autopilot, "STEADY_SECONDS", 0.2)
@@ -292,6 +299,7 @@ async def test_surplus_voter_becomes_a_standby_learner(tmp_path: Path, monkeypat
         assert "at most 100 voters" in (await refused(peers.SetVoters(SetVotersRequest(voters=101)))).message
 
 
+@pytest.mark.slow
 async def test_unreachable_learner_is_removed_to_admit_a_new_one_at_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

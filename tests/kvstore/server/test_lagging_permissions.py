@@ -16,9 +16,11 @@ from tests.kvstore.server.live import Live, drop_entries, refused
 from tests.support.ports import free_ports
 
 
+@pytest.mark.slow
 async def test_calls_authorized_outside_the_log_wait_for_the_newest_permissions(tmp_path: Path) -> None:
     async with Live(tmp_path, 3, heartbeat_interval=100, election_timeout=1000) as live:
-        leader, lagging = await live.leader(), await live.follower()
+        leader = await live.leader()
+        lagging = await live.follower()
         lease = (await lagging.stub_lease.LeaseGrant(pb.LeaseGrantRequest(TTL=600))).ID
         await lagging.kv.Put(pb.PutRequest(key=b"secret", lease=lease))
         heal = drop_entries(leader, lagging.id)
@@ -43,6 +45,7 @@ async def test_calls_authorized_outside_the_log_wait_for_the_newest_permissions(
         assert len(leader.server.cluster.members()) == 3
 
 
+@pytest.mark.slow
 async def test_lagging_member_authorizes_every_call_by_the_acknowledged_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -50,7 +53,8 @@ async def test_lagging_member_authorizes_every_call_by_the_acknowledged_permissi
     async with Live(
         tmp_path, 3, heartbeat_interval=100, election_timeout=1000, auth=AuthSettings(bcrypt_cost=4)
     ) as live:
-        leader, lagging = await live.leader(), await live.follower()
+        leader = await live.leader()
+        lagging = await live.follower()
         auth = rpc_pb2_grpc.AuthStub(leader._channel)
         for name in ("root", "gone", "promoted"):
             await auth.UserAdd(pb.AuthUserAddRequest(name=name, password="x"))

@@ -122,7 +122,9 @@ async def test_responses_and_errors_of_the_leader_reach_the_caller_unchanged(pee
 
 async def test_channel_to_a_removed_member_is_closed_after_its_last_response(peers: Peers) -> None:
     """An open channel would stay connected to any new member that takes over the address."""
-    calls, is_asked, may_answer = peers.calls[1], asyncio.Event(), asyncio.Event()
+    calls = peers.calls[1]
+    is_asked = asyncio.Event()
+    may_answer = asyncio.Event()
 
     async def late(request: bytes) -> bytes:
         is_asked.set()

@@ -28,7 +28,10 @@ def handovers(
 
     With `fail`, each handover fails. Otherwise it succeeds, and this member is elected again at once.
     """
-    rule, pilot, term, found = LeaderPriority(1), Autopilot(7), 1, []
+    rule = LeaderPriority(1)
+    pilot = Autopilot(7)
+    term = 1
+    found = []
     for now in range(seconds):
         members = [voter(1, 1, leads=True), *others(now)]
         pilot.make_plans(now, 0, members)
@@ -37,7 +40,8 @@ def handovers(
                 rule.handing_over(now, plan.member)
                 found.append((now, plan.member))
                 if not fail:
-                    pilot, term = Autopilot(7), term + 2
+                    pilot = Autopilot(7)
+                    term = term + 2
     return found
 
 

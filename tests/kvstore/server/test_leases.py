@@ -51,6 +51,7 @@ async def test_every_member_serves_leases(live: Live) -> None:
                     await one.lease_keep_alive_once(lease)
 
 
+@pytest.mark.slow
 async def test_leases_survive_leader_changes(tmp_path: Path) -> None:
     """After a leadership transfer and a leader crash, renewed leases remain and all others expire."""
     async with Live(tmp_path, 3, heartbeat_interval=100, election_timeout=1000) as live:
@@ -124,6 +125,7 @@ async def test_revocation_proposed_by_a_deposed_leader_has_no_effect(live: Live)
         assert not old.server.leases.lessor.term
 
 
+@pytest.mark.slow
 async def test_restarted_members_know_all_leases(live: Live) -> None:
     await live.leader()
     async with client(*live.running) as user:
@@ -151,7 +153,8 @@ async def test_keep_alive_detects_a_revoked_lease(live: Live) -> None:
 
 async def test_lease_requests_wait_while_the_leader_loads_leases_from_a_snapshot(live: Live) -> None:
     leader = await live.leader()
-    leases, may_load = leader.server.leases, asyncio.Event()
+    leases = leader.server.leases
+    may_load = asyncio.Event()
 
     async def reload_slowly() -> None:
         leases.lessor.clear()

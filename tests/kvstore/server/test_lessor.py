@@ -166,7 +166,8 @@ def test_revocations_are_rate_limited(leader: Leader) -> None:
     count = 5 * RATE
     leader.grant(*range(1, count + 1), ttl=2)
     leader.run(2 + SLACK)
-    begun, at = len(leader.revoked), leader.now
+    begun = len(leader.revoked)
+    at = leader.now
     assert 0 < begun <= REVOKES_MAX * 2
     waiting = [lease for lease in range(1, count + 1) if lease not in leader.revoked]
     assert all(leader.renew(lease) == 2 for lease in waiting[-100:])
@@ -283,7 +284,8 @@ def test_checkpoints_survive_leader_changes() -> None:
 @pytest.mark.parametrize("ttl", [10, 1000])
 def test_unrenewed_lease_expires_despite_frequent_leader_changes(ttl: int) -> None:
     """A leader that lasts a little longer than half the TTL checkpoints the remaining time for its successor."""
-    row, began = LeaseRow(ttl, 0), START
+    row = LeaseRow(ttl, 0)
+    began = START
     for term in range(4):
         leader = Leader(leases={})
         leader.lessor.load([(1, row)])
@@ -354,7 +356,8 @@ def test_expiry_times_match_a_model_under_random_operations(seed: int) -> None:
     for step in range(3000):
         kind = rng.random()
         if kind < 0.2:
-            lease, ttl = rng.randint(1, 1 << 60), rng.choice([2, 3, 10, 70, 200])
+            lease = rng.randint(1, 1 << 60)
+            ttl = rng.choice([2, 3, 10, 70, 200])
             leader.grant(lease, ttl=ttl)
             alive[lease] = ttl
         elif kind < 0.6 and alive:

@@ -35,7 +35,8 @@ class World:
 
     def pass_time(self) -> None:
         for timer in self.running():
-            callback, timer.callback = timer.callback, None
+            callback = timer.callback
+            timer.callback = None
             assert callback is not None
             callback()
 

@@ -33,6 +33,7 @@ async def caught_up(live: Live) -> None:
     await until(lambda: all(one.server.store.applied_index >= index for one in live.running), "all caught up")
 
 
+@pytest.mark.slow
 async def test_learner_is_added_and_promoted_and_the_leader_is_removed(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         asked = await live.follower()  # the follower forwards the change to the leader
@@ -96,6 +97,7 @@ async def test_learner_serves_only_serializable_reads(tmp_path: Path) -> None:
         assert (await new.kv.Range(pb.RangeRequest(key=b"k"))).count == 1
 
 
+@pytest.mark.slow
 async def test_invalid_membership_changes_fail_with_the_errors_of_etcd(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()
@@ -141,6 +143,7 @@ async def test_invalid_membership_changes_fail_with_the_errors_of_etcd(tmp_path:
         assert await names(leader) == ["m1", "m2", "m3"]
 
 
+@pytest.mark.slow
 async def test_members_are_added_while_others_are_down(tmp_path: Path) -> None:
     """An addition is allowed as long as the connected members are a quorum of the enlarged cluster."""
     async with Live(tmp_path, 5, max_learners=2) as live:
@@ -176,7 +179,8 @@ async def test_members_are_added_while_others_are_down(tmp_path: Path) -> None:
 
 async def test_last_voter_cannot_be_removed(tmp_path: Path) -> None:
     async with Live(tmp_path, 2) as live:
-        leader, follower = await live.leader(), await live.follower()
+        leader = await live.leader()
+        follower = await live.follower()
         away = pb.MemberRemoveRequest(ID=follower.id)
         await leader.cluster.MemberRemove(away)
         await until(lambda: follower.failed is not None, "the removed follower ends")
@@ -257,6 +261,7 @@ async def test_member_removed_while_down_exits_when_its_peers_refuse_it(tmp_path
         assert leader.server.raft_term == term  # the removed member caused no election
 
 
+@pytest.mark.slow
 async def test_lagging_member_discovers_an_unknown_leader(tmp_path: Path) -> None:
     """All peers that the member knows are gone, so the new members must send it their addresses (Raft thesis 4.2.1)."""
     async with Live(tmp_path, 3, strict_reconfig_check=False) as live:
@@ -282,6 +287,7 @@ async def test_lagging_member_discovers_an_unknown_leader(tmp_path: Path) -> Non
         assert await names(again) == sorted(["m4", "m5", again.config.name])
 
 
+@pytest.mark.slow
 async def test_member_that_joins_after_log_compaction_gets_a_snapshot(tmp_path: Path) -> None:
     small: dict[str, int] = {
         "snapshot_count": 20,
@@ -359,6 +365,7 @@ async def test_member_catches_up_after_its_peer_url_is_updated(tmp_path: Path) -
         await caught_up(live)
 
 
+@pytest.mark.slow
 async def test_membership_change_fails_without_a_quorum(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()

@@ -25,7 +25,8 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
 
 async def overlap(leader: LiveMember, abandoned: MemberChange, second: MemberChange) -> KvError:
     """Abandon one change before it is committed, and request another. Return the error of the second change."""
-    heal, last_index = drop_entries(leader), leader.server.node.last_index
+    heal = drop_entries(leader)
+    last_index = leader.server.node.last_index
     first = asyncio.create_task(leader.server.membership.change(abandoned))
     await until(lambda: leader.server.node.last_index > last_index, "the first change is in the log")
     first.cancel()
@@ -39,6 +40,7 @@ async def overlap(leader: LiveMember, abandoned: MemberChange, second: MemberCha
     return raised.value
 
 
+@pytest.mark.slow
 async def test_a_learner_that_is_being_removed_is_not_promoted(live: Live) -> None:
     learner = pb.Member(ID=(await live.add("m4", learner=True)).id)
     leader = await live.leader()
@@ -60,7 +62,8 @@ async def test_a_repeated_addition_adds_one_member(live: Live) -> None:
 
 
 async def test_member_add_is_refused_for_a_peer_url_that_a_pending_update_takes(live: Live) -> None:
-    leader, moving = await live.leader(), await live.follower()
+    leader = await live.leader()
+    moving = await live.follower()
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     moved = pb.Member(ID=moving.id, peerURLs=[*moving.config.listen_peer_urls, url])
     addition = MemberChange(op=MemberChange.ADD, member=pb.Member(peerURLs=[url], isLearner=True))

@@ -39,7 +39,8 @@ async def restored(config: ServerConfig, file: Path, **options: int) -> module.R
 
 
 async def test_all_restored_members_start_with_the_same_state(tmp_path: Path, file: Path) -> None:
-    hashes, identities = set(), []
+    hashes = set()
+    identities = []
     for name, _ in CLUSTER:
         config = config_of(tmp_path, name)
         made = await restored(config, file)

@@ -60,9 +60,11 @@ async def test_receiver_gets_the_state_of_the_sender_at_the_snapshot_index(leade
     await leader.fill(range(50))
     await follower.fill(range(3))
     reader = await leader.snapshots.take()
-    expected, wanted_hash = state_hash(leader.store), await hash_kv(leader.store, 0)
+    expected = state_hash(leader.store)
+    wanted_hash = await hash_kv(leader.store, 0)
     await leader.fill(range(50, 80))
-    meta, writer = meta_of(reader, leader), follower.snapshots.incoming()
+    meta = meta_of(reader, leader)
+    writer = follower.snapshots.incoming()
     await copy(reader, writer, meta)
     await follower.snapshots.install(ReceivedSnapshot(meta, writer))
     assert meta.index == 50
@@ -98,7 +100,8 @@ async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_del
     leader = Side(tmp_path / "l", StoreOptions(slice_ns=0))
     for first in range(0, BIG_DELETE + 100, 1000):
         await leader.apply(*[put(b"k%d" % number) for number in range(first, first + 1000)])
-    index, delete = leader.store.applied_index, DeleteRangeRequest(key=b"k", range_end=b"l")
+    index = leader.store.applied_index
+    delete = DeleteRangeRequest(key=b"k", range_end=b"l")
     deleting = asyncio.create_task(leader.apply(delete))
     while not hidden_rows(leader.store):
         await asyncio.sleep(0)
@@ -107,7 +110,8 @@ async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_del
     leader.store.engine.freeze(leader.path / "snapshot-1")
     reader.list_files()
     assert (reader.index, deleting.done()) == (index, False)
-    meta, writer = meta_of(reader, leader), follower.snapshots.incoming()
+    meta = meta_of(reader, leader)
+    writer = follower.snapshots.incoming()
     await copy(reader, writer, meta)
     reader.close()
     await follower.snapshots.install(ReceivedSnapshot(meta, writer))
@@ -318,13 +322,15 @@ async def test_two_snapshots_in_quick_succession_are_both_installed(leader: Side
     """S-24 (etcd#18055): the second snapshot arrives while the first is being installed."""
     await leader.fill(range(10))
     reader = await leader.snapshots.take()
-    meta, writer = meta_of(reader, leader), follower.snapshots.incoming()
+    meta = meta_of(reader, leader)
+    writer = follower.snapshots.incoming()
     await copy(reader, writer, meta)
     with pytest.raises(SnapshotFailed, match="is already being installed"):
         follower.snapshots.incoming().begin(meta, reader.files)
     await leader.fill(range(10, 20))
     second = await leader.snapshots.take()
-    other_meta, other = meta_of(second, leader), follower.snapshots.incoming()
+    other_meta = meta_of(second, leader)
+    other = follower.snapshots.incoming()
     await asyncio.gather(follower.snapshots.install(ReceivedSnapshot(meta, writer)), copy(second, other, other_meta))
     assert follower.store.applied_index == 10
     await follower.snapshots.install(ReceivedSnapshot(other_meta, other))
@@ -373,7 +379,8 @@ async def test_running_compaction_starts_over_on_the_installed_state(leader: Sid
     await leader.apply(HistoryCommand(forget=200))
     await leader.apply(CompactionRequest(revision=290))
     await leader.apply(HistoryCommand(forget=290))
-    reader, writer = await leader.snapshots.take(), follower.snapshots.incoming()
+    reader = await leader.snapshots.take()
+    writer = follower.snapshots.incoming()
     await copy(reader, writer, meta_of(reader, leader))
     reader.close()
     running = asyncio.create_task(compactor.run())
@@ -406,7 +413,8 @@ async def test_snapshot_file_names_contain_no_directories(leader: Side) -> None:
 async def test_flush_is_repeated_before_the_frozen_copy_if_much_was_written_meanwhile(
     leader: Side, monkeypatch
 ) -> None:
-    flush, sizes = leader.store.flush, [1_000_000, 10, 10]
+    flush = leader.store.flush
+    sizes = [1_000_000, 10, 10]
 
     async def beside_a_writer() -> None:
         await flush()

@@ -97,6 +97,7 @@ def deleted_files(folder: Path) -> list[str]:
     return [path for path in open_files(folder) if path.endswith("(deleted)")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("open_", [stall, stall_over_grpc])
 async def test_erasure_and_maintenance_finish_despite_stalled_streams(
     member: LiveMember, monkeypatch: pytest.MonkeyPatch, open_: Any
@@ -147,7 +148,8 @@ async def test_stalled_download_is_aborted_sooner_if_an_erasure_is_waiting(
 
 
 async def test_events_queued_for_a_stalled_follow_stream_count_towards_the_memory_budget(member: LiveMember) -> None:
-    budget, values = member.server.store.responses, [bytes([number]) * 100_000 for number in range(5)]
+    budget = member.server.store.responses
+    values = [bytes([number]) * 100_000 for number in range(5)]
     request = history_pb2.FollowRequest(key=b"new", from_revision=member.server.store.current_revision + 1)
     async with AsyncExitStack() as stack, Client(member.url) as client:
         follower = await stall(stack, member, "/kvstore.v1.History/Follow", request, 1)

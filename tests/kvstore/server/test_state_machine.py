@@ -55,7 +55,8 @@ def entries(count: int, size: int = 1) -> list[Entry]:
 
 
 async def started(**bounds: int) -> tuple[Housekeeper, Any, FakeNode, asyncio.Task[None]]:
-    store, node = FakeStore(), FakeNode()
+    store = FakeStore()
+    node = FakeNode()
     housekeeper = Housekeeper(store, FakeCompactor(), **bounds)  # type: ignore[arg-type]
     task = asyncio.create_task(housekeeper.run(node.compact))
     return housekeeper, store, node, task

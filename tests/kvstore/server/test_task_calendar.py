@@ -14,7 +14,8 @@ BERLIN = ZoneInfo("Europe/Berlin")
 
 
 def times(schedule: TaskSchedule, begin: datetime, count: int) -> list[str]:
-    found, at = [], int(begin.timestamp() * 1000)
+    found = []
+    at = int(begin.timestamp() * 1000)
     for _ in range(count):
         at = schedule.next_ms = next_time(schedule, at)
         found.append(f"{datetime.fromtimestamp(at / 1000, BERLIN):%m-%d %H:%M}")
@@ -45,7 +46,8 @@ def test_interval_schedule_keeps_its_phase_after_a_pause() -> None:
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "Australia/Lord_Howe", "America/Havana"])
 @pytest.mark.parametrize("cron", ["0,59 0-3 * * *", "0-59 0-2 * * *", "30 2 * * *", "*/7 * * * *", "* 1 * * *"])
 def test_next_run_is_in_the_future_around_daylight_saving_changes(zone: str, cron: str) -> None:
-    schedule, quarter = TaskSchedule(cron=cron, time_zone=zone), 900
+    schedule = TaskSchedule(cron=cron, time_zone=zone)
+    quarter = 900
     begin = int(datetime(2027, 1, 1, tzinfo=UTC).timestamp())
     hours = range(begin, begin + 365 * 86_400, 3600)
     offsets = [datetime.fromtimestamp(hour, ZoneInfo(zone)).utcoffset() for hour in hours]

@@ -14,13 +14,15 @@ from kvstore.state.cluster.versions import Versions
 from tests.kvstore.server.live import Live, refused
 from tests.support.waiting import until
 
-ENABLE, CANCEL = pb.DowngradeRequest.ENABLE, pb.DowngradeRequest.CANCEL
+ENABLE = pb.DowngradeRequest.ENABLE
+CANCEL = pb.DowngradeRequest.CANCEL
 
 
 def all_at(live: Live, cluster: tuple[int, int], target: tuple[int, int] | None = None) -> bool:
     return all(member.server.versions.state == Versions(cluster, target) for member in live.running)
 
 
+@pytest.mark.slow
 async def test_downgrade_lowers_the_cluster_version_and_cancel_restores_it(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
@@ -79,7 +81,8 @@ async def test_cluster_version_stays_old_after_an_upgrade_until_the_feature_leve
     monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
     async with Live(tmp_path, 3) as live:
         await until(lambda: all_at(live, (3, 6)), "the older members' version")
-        leader, follower = await live.leader(), await live.follower()
+        leader = await live.leader()
+        follower = await live.follower()
         await follower.server.versions.advance()
         monkeypatch.undo()
         await leader.server.versions.poll()

@@ -85,7 +85,9 @@ class FakeNode(Node):
 class FakeServer:
     """Stands in for KvServer. All waiting proposals are applied as one entry in the next turn of the loop."""
 
-    member_id, cluster_id, raft_term = 0xA1, 0xC1, 5
+    member_id = 0xA1
+    cluster_id = 0xC1
+    raft_term = 5
     term = raft_term
 
     def __init__(
@@ -229,7 +231,8 @@ class FakeServer:
 
     async def _apply(self) -> None:
         while self._waiting:
-            batch, self._waiting = self._waiting, []
+            batch = self._waiting
+            self._waiting = []
             wrapped = []
             for proposal in batch:
                 self._sequence += 1
@@ -303,7 +306,8 @@ class RunningMember:
         await self.server.leases.load()
         if self.server.store.feature_level < self.level:
             await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=self.level).SerializeToString())
-            self.server.entries, self.server.proposed = 0, []
+            self.server.entries = 0
+            self.server.proposed = []
         clock = TaskClock(self.server, self.server.tasks, has_room=self.server.reserve.has_room)  # type: ignore[arg-type]
         works = (self.server.leases.run_keep_alives(), self.server.leases.run_time(), clock.run())
         self._tasks = [asyncio.create_task(work) for work in works]

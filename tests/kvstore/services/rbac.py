@@ -103,7 +103,9 @@ GRANTS: Final[dict[str, dict[str, list[tuple[Any, bytes, bytes]]]]] = {
 
 # -- cases -------------------------------------------------------------------------------------------
 
-ANY, ROOT, OPEN = "any", "root", "open"
+ANY = "any"
+ROOT = "root"
+OPEN = "open"
 ALL_KEYS = (("r", b"\0", END),)
 DIGEST = history_pb2.HistoryDigestRequest(from_revision=1, to_revision=1)
 ERASE = history_pb2.EraseRequest(key=b"never written", dry_run=True)
@@ -248,9 +250,15 @@ def refused_by_text(reason: str) -> KvError:
     return KvError(names.get(name, Code.UNKNOWN), text)
 
 
-KV, LEASE, WATCH = rpc_pb2_grpc.KVStub, rpc_pb2_grpc.LeaseStub, rpc_pb2_grpc.WatchStub
-CLUSTER, MAINTENANCE, AUTH = rpc_pb2_grpc.ClusterStub, rpc_pb2_grpc.MaintenanceStub, rpc_pb2_grpc.AuthStub
-LOCK, ELECTION, HISTORY = v3lock_pb2_grpc.LockStub, v3election_pb2_grpc.ElectionStub, history_pb2_grpc.HistoryStub
+KV = rpc_pb2_grpc.KVStub
+LEASE = rpc_pb2_grpc.LeaseStub
+WATCH = rpc_pb2_grpc.WatchStub
+CLUSTER = rpc_pb2_grpc.ClusterStub
+MAINTENANCE = rpc_pb2_grpc.MaintenanceStub
+AUTH = rpc_pb2_grpc.AuthStub
+LOCK = v3lock_pb2_grpc.LockStub
+ELECTION = v3election_pb2_grpc.ElectionStub
+HISTORY = history_pb2_grpc.HistoryStub
 
 PEERS: Final = peer_pb2_grpc.PeersStub
 QUOTAS: Final = quota_pb2_grpc.QuotasStub
@@ -293,7 +301,8 @@ def delete_ops() -> dict[str, tuple[Any, tuple[Touch, ...]]]:
 
 
 def put_ops() -> dict[str, tuple[Any, tuple[Touch, ...]]]:
-    write, read = point("w", b"k1"), point("r", b"k1")
+    write = point("w", b"k1")
+    read = point("r", b"k1")
     return {
         "plain": (pb.PutRequest(key=b"k1", value=b"v"), (write,)),
         "another's": (pb.PutRequest(key=b"zz", value=b"v"), (point("w", b"zz"),)),
@@ -345,7 +354,9 @@ async def _signal(channel: Any, metadata: Any, side: Side) -> Any:
 
 
 def keys_cases() -> list[Case]:
-    write, read, ttl_ms = point("w", b"k1"), point("r", b"k1"), 10**9
+    write = point("w", b"k1")
+    read = point("r", b"k1")
+    ttl_ms = 10**9
     put = partial(keys_pb2.KeysPutRequest, key=b"k1", value=b"v", ttl_ms=ttl_ms)
     ops: list[tuple[str, str, Any, tuple[Touch, ...]]] = [
         ("Put", "request_put", put(prev_kv=True), (write, read)),
@@ -460,10 +471,13 @@ def admin_cases() -> list[Case]:
         return Case(f"/etcdserverpb.{service}/{rpc}", more.pop("name", ""), needs, call(stub, rpc, request), **more)
 
     alarm = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, alarm=pb.NOSPACE)
-    user, role = (
-        (lambda side: pb.AuthUserAddRequest(name=side.name)),
-        (lambda side: pb.AuthRoleAddRequest(name=side.name)),
-    )
+
+    def user(side):
+        return pb.AuthUserAddRequest(name=side.name)
+
+    def role(side):
+        return pb.AuthRoleAddRequest(name=side.name)
+
     perm = Permission(key=b"q")
     own = {"own": lambda caller: caller.user == "ann"}
     return [
@@ -533,14 +547,16 @@ def admin_cases() -> list[Case]:
 
 def recipe_cases() -> list[Case]:
     """Return the cases for Lock and Election. There is no contender under kq/, and there is a leader under kp/."""
-    prefix, key = ("r", b"kp/", b"kp0"), b"kp/1"
+    prefix = ("r", b"kp/", b"kp0")
+    key = b"kp/1"
     both = (("r", b"kq/", b"kq0"), ("w", b"kq/", b"kq0"))
     leader = election.LeaderKey(name=b"kp", key=key, rev=1, lease=0)
 
     def case(service: str, stub: Any, rpc: str, request: Any, needs: Any, call: Any = _unary) -> Case:
         return Case(f"/{service}/{rpc}", "", needs, call(stub, rpc, request), unknown=True)
 
-    queue, one = "v3lockpb.Lock", "v3electionpb.Election"
+    queue = "v3lockpb.Lock"
+    one = "v3electionpb.Election"
     return [
         case(queue, LOCK, "Lock", lambda side: lock.LockRequest(name=b"kq", lease=side.lease), both),
         case(queue, LOCK, "Unlock", lock.UnlockRequest(key=key), (point("w", key),)),
@@ -582,7 +598,8 @@ def task_cases() -> list[Case]:
 
         return Case(f"/kvstore.v1.Tasks/{rpc}", "of a task", needs, call)
 
-    write, read = point("w", QUEUE), point("r", QUEUE)
+    write = point("w", QUEUE)
+    read = point("r", QUEUE)
     put = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"k1"))])
     schedule = tasks.TaskSchedule(name="s", every_ms=3_600_000, task=tasks.Task(queue="q"))
 

@@ -240,7 +240,9 @@ async def test_read_is_authorized_again_after_its_read_barrier(
 ) -> None:
     """The RPC server's first check passes, because it sees an older state than the read does."""
     ann = (("token", await peer.log_in("ann")),)
-    server, linearizable, when = peer.server, peer.server.linearizable, peer.server.when_linearizable
+    server = peer.server
+    linearizable = peer.server.linearizable
+    when = peer.server.when_linearizable
 
     async def revoked_first() -> None:
         monkeypatch.setattr(server, "linearizable", linearizable)
@@ -364,7 +366,9 @@ async def test_stream_with_an_early_token_buffers_a_limited_number_of_messages(p
         def closed(self) -> None:
             heard.append("closed")
 
-    stream, flood, gone = Held(token), Held(token), Held(token)
+    stream = Held(token)
+    flood = Held(token)
+    gone = Held(token)
     handler = peer.server.auth.open(stream, Handler)
     flooded = peer.server.auth.open(flood, Handler)
     peer.server.auth.open(gone, Handler).closed()

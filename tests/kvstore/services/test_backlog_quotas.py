@@ -23,6 +23,7 @@ from tests.support.waiting import until
 MESSAGE = len(ORDERS + "ann0")
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("prefix", [ORDERS, "kvstore/topics/"])
 async def test_messages_count_towards_the_quota_until_they_are_read(
@@ -150,7 +151,8 @@ async def test_full_quota_refuses_a_consumers_own_writes_but_not_its_acknowledge
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
         await member.server.propose_one(Op.ALARM, alarm.SerializeToString())
         quota = member.server.quota
-        quota.flag, quota.tight = quota.stored_bytes // 2, True
+        quota.flag = quota.stored_bytes // 2
+        quota.tight = True
         if kind == "subscribe":
             with pytest.raises(NoSpace):  # subscription keys are exempt only up to twice the quota
                 await client.put("kvstore/subscriptions/mail\tattempts", "x")
@@ -228,6 +230,7 @@ async def test_dead_letters_are_exempt_only_up_to_twice_the_quota(member: Runnin
         change, quota = await anext(aiter(messages)), member.server.quota
         source = member.server.tasks.ledger.subscriptions["kvstore/subscription/mail"]
         request = TaskAddDeadLetterRequest(name="mail", id=source.id, place={"revision": change.revision}, key=b"k")
-        quota.flag, quota.tight = quota.stored_bytes // 2, True
+        quota.flag = quota.stored_bytes // 2
+        quota.tight = True
         with pytest.raises(NoSpace):
             await client.tasks._write(lambda endpoint: endpoint.tasks.AddDeadLetter, request, None)

@@ -41,6 +41,7 @@ async def publish(client: Client, key: str, numbers: range) -> None:
         await client.publish("orders", str(number), key=key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [["a"], ["a", "ab", "b/"], ["k" * 2000]])
 async def test_stuck_keys_do_not_block_other_keys_and_every_key_stays_in_order(
     member: RunningMember, busy: list[str]
@@ -51,7 +52,8 @@ async def test_stuck_keys_do_not_block_other_keys_and_every_key_stays_in_order(
             await publish(client, key, range(30))
         await publish(client, "healthy", range(3))
         async with client.consume("mail", topic="orders") as messages:
-            reader, stuck = aiter(messages), []
+            reader = aiter(messages)
+            stuck = []
             while len(received["healthy"]) < 3:
                 message = await anext(reader)
                 received[message.key.decode()].append(int(message.value))
@@ -64,7 +66,8 @@ async def test_stuck_keys_do_not_block_other_keys_and_every_key_stays_in_order(
                 await messages.done(message)
             while any(len(received[key]) < 45 for key in busy):
                 message = await anext(reader)
-                key, number = message.key.decode(), int(message.value)
+                key = message.key.decode()
+                number = int(message.value)
                 received[key].append(number)
                 if number < 15:  # these messages arrive while the key catches up
                     await publish(client, key, range(number + 29, number + 30 + (number == 14)))

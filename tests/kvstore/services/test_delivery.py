@@ -30,7 +30,9 @@ from tests.support.waiting import until
 
 class Users:
     def __init__(self, address: str, clients: AsyncExitStack, root: Client) -> None:
-        self.address, self._clients, self.root = address, clients, root
+        self.address = address
+        self._clients = clients
+        self.root = root
 
     async def add(self, name: str, *granted: tuple[str, str]) -> Client:
         """Add a user and a role of the same name with the (permission, prefix) pairs in `granted`. Return a client."""
@@ -65,6 +67,7 @@ async def test_revoking_a_permission_cancels_only_the_affected_watch(users: User
             await anext(lost.events())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Observe", "Campaign", "Lock"])
 @pytest.mark.parametrize(("revoked", "code"), [("permission", Code.PERMISSION_DENIED), ("password", Code.UNAVAILABLE)])
 async def test_waiting_call_fails_with_a_proper_code_when_access_is_revoked(
@@ -72,7 +75,8 @@ async def test_waiting_call_fails_with_a_proper_code_when_access_is_revoked(
 ) -> None:
     await users.add("ann", ("readwrite", "a/"))
     await users.root.put("a/1", "the first in the queue")
-    watching, refusal = threading.Event(), WatchHandler._refusal
+    watching = threading.Event()
+    refusal = WatchHandler._refusal
     monkeypatch.setattr(WatchHandler, "_refusal", lambda *arguments: (refusal(*arguments), watching.set())[0])
     async with grpc.aio.insecure_channel(users.address.removeprefix("http://")) as channel:
         login = await AuthStub(channel).Authenticate(pb.AuthenticateRequest(name="ann", password="ann"))
@@ -115,7 +119,8 @@ async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
     await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])
-    pages, after = [], ""
+    pages = []
+    after = ""
     while not pages or after:
         page, after = await ann.tasks.find("ann", after=after + "unknown" * bool(after and not remembered))
         pages.append([one.id for one in page])

@@ -46,7 +46,8 @@ async def test_watchers_see_an_expiry_as_a_delete_and_no_event_for_a_ttl_change(
         assert 3500 < await client.ttl("expiry/a") <= 3600
         assert await client.expire("expiry/a", 0.001)
         events = watch.events()
-        put, delete = await anext(events), await anext(events)
+        put = await anext(events)
+        delete = await anext(events)
     assert (put.type, delete.type, delete.prev_kv) == ("PUT", "DELETE", put.kv)
     assert [change.event.type async for change in client.history("expiry/a")].count("DELETE") == 1
     assert await client.ttl("expiry/a") is None
@@ -163,7 +164,8 @@ async def test_expiry_batches_shrink_under_writes_but_keep_up_with_new_ttls(tmp_
 
 async def test_leader_removes_cancelled_ttls_and_a_backlog_of_expired_keys(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, Client(member.url, retry_writes=False) as client:
-        server, store = member.server, member.server.store
+        server = member.server
+        store = member.server.store
         await server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=schema.LEVEL_WRITES).SerializeToString())
         await asyncio.gather(*[client.put(f"short/{number}", ttl=10) for number in range(200)])
         await client.txn(then=[txn.put(key, ttl=86_400) for key in ("deleted", "kept", "replaced")])

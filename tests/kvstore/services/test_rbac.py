@@ -38,7 +38,8 @@ class Jwt(Proofs):
         self._tokens = tokens
 
     async def of(self, caller: Caller) -> tuple[tuple[str, str], ...] | None:
-        revision, now = self._server.store.auth.revision, self._server.clock
+        revision = self._server.store.auth.revision
+        now = self._server.clock
         if caller.proof == "expired":
             return (("token", self._tokens.issue(Identity(caller.user, revision), now - TTL)),)
         if caller.proof == "old":
@@ -56,7 +57,9 @@ async def walk(
 ) -> Counter[str]:
     """Run every pair of a case and a caller, and fail with a list of all outcomes that differ from the model."""
     await rbac.set_up(proofs.as_root, PASSWORD)
-    side, is_as_before, logs_out = Side(proofs.as_root), False, True
+    side = Side(proofs.as_root)
+    is_as_before = False
+    logs_out = True
     cells: Counter[str] = Counter()
     wrong = []
     for case in cases:
@@ -70,7 +73,8 @@ async def walk(
             metadata = await proofs.of(caller)
             if metadata is None:
                 continue
-            found, wanted = await came_to(case, metadata, side, proofs.channel), outcome(case, caller)
+            found = await came_to(case, metadata, side, proofs.channel)
+            wanted = outcome(case, caller)
             if found == NOT_SERVED:
                 cells["not served"] += 1
                 continue
@@ -152,6 +156,7 @@ async def test_full_permission_matrix_matches_the_model(tmp_path: Path, channels
         await walk(Simple(channels[0], member.server), CASES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["simple", "jwt"])
 @pytest.mark.timeout(400)
 async def test_sampled_permission_matrix_matches_the_model(tmp_path: Path, channels: list[Any], kind: str) -> None:
@@ -212,7 +217,8 @@ def not_etcds(case: Case) -> bool:
 @pytest.mark.slow
 async def test_real_etcd_matches_the_permission_model(tmp_path: Path, channels: list[Any]) -> None:
     client, peer = free_ports(2)
-    url, peer_url = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
+    url = f"http://127.0.0.1:{client}"
+    peer_url = f"http://127.0.0.1:{peer}"
     command = [
         *(str(BIN / "etcd"), f"--data-dir={tmp_path / 'etcd'}", f"--listen-client-urls={url}"),
         *(f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}", "--log-level=fatal"),

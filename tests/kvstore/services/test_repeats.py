@@ -34,7 +34,8 @@ async def test_retry_refused_by_the_delete_limit_leaves_the_outcome_unknown(tmp_
 
 async def test_full_store_returns_the_first_response_to_a_repeated_submit(tmp_path: Path) -> None:
     async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
-        call, submit = Caller(channel), TaskSubmitRequest(tasks=[Task(queue="q", name="n")])
+        call = Caller(channel)
+        submit = TaskSubmitRequest(tasks=[Task(queue="q", name="n")])
         first = await call("Tasks/Submit", submit, "first")
         await call("Maintenance/Alarm", pb.AlarmRequest(action="ACTIVATE", alarm=pb.NOSPACE, memberID=1))
         assert await call("Tasks/Submit", submit, "first") == first

@@ -115,6 +115,7 @@ async def test_wait_for_response_memory_times_out(member: Member, monkeypatch: p
     others.release()
 
 
+@pytest.mark.slow
 @both_fronts
 async def test_one_client_that_does_not_read_leaves_room_for_the_others(member: Member) -> None:
     await member.stall("KV/Range", ONE, 100)

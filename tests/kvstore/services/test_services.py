@@ -265,7 +265,8 @@ async def test_unary_calls_with_hasleader_fail_without_a_leader(peer: Peer) -> N
 
 
 async def test_slow_watcher_does_not_delay_others_and_catches_up_later(peer: Peer) -> None:
-    slow, quick = peer.watch.Watch(), peer.watch.Watch()
+    slow = peer.watch.Watch()
+    quick = peer.watch.Watch()
     for stream in (slow, quick):
         await stream.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         assert (await peer.read(stream)).created

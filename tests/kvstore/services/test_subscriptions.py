@@ -151,7 +151,8 @@ async def test_consumer_groups_require_support_on_all_members(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older member would assign the messages in a different order."""
-    view, unanswered = None, []
+    view = None
+    unanswered = []
 
     async def ask(*query: object) -> bytes:
         if view is None:

@@ -37,7 +37,8 @@ async def page(client, **request):
 
 
 async def listed(client, **request):
-    found, response = [], pb.TaskListResponse(more=True)
+    found = []
+    response = pb.TaskListResponse(more=True)
     while response.more:
         response = await page(client, after=response.after, **request)
         found += [one.task.id for one in response.tasks]
@@ -50,12 +51,14 @@ async def command(member, **fields):
 
 async def fill(member, client):
     """Leave tasks of several names in every state, in two queues. Returns their ids, newest first."""
-    rng, ids = Random(1), []
+    rng = Random(1)
+    ids = []
     await command(member, work={"worker": (await client.lease_grant(1000)).id, "queues": ["a", "b"], "capacity": 3})
     for number in range(60):
         member.server.clock += 1
         task = Task(id=f"{rng.random():.4f}-{number}", queue=rng.choice("ab"), name=rng.choice("fg"), retries=0)
-        task.is_workflow, task.delay_ms = number % 4 == 0, 10**9 * (number % 7 == 0)
+        task.is_workflow = number % 4 == 0
+        task.delay_ms = 10**9 * (number % 7 == 0)
         task.waits_for = int(number % 11 == 0)
         task.payload = b"x" * rng.choice([0, 500])
         ids += (await client.tasks.submit([task])).ids
@@ -135,7 +138,8 @@ async def test_each_filter_returns_the_same_tasks_as_a_scan(member, client):
         assert await listed(client, newest_first=True, name=name, only_workflows=only_workflows, **filters) == expected
         if not (name or only_workflows):
             assert await listed(client, **filters) == sorted(expected)
-    since, until = tasks[ids[20]].submitted_ms, tasks[ids[10]].submitted_ms
+    since = tasks[ids[20]].submitted_ms
+    until = tasks[ids[10]].submitted_ms
     assert await listed(client, since_ms=since, until_ms=until, limit=3) == ids[11:21]
     assert await listed(client, text="17") == [ids[-18]]
     assert (await client._calls.read(lambda e: e.tasks.Names, pb.TaskNamesRequest(), None)).names == ["f", "g"]

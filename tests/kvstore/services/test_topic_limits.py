@@ -53,6 +53,7 @@ async def test_a_limit_drops_unread_messages_and_reports_the_gap(
     assert await kept(client) == [5, 6, 7]
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_a_subscription_that_keeps_up_has_no_gap(
     member: RunningMember, client: Client, limiter: SpaceJobs, kind: str
@@ -174,6 +175,7 @@ async def test_values_of_dropped_keys_are_freed_once_their_deletion_is_beyond_th
     assert (await read(client, kind, 1), gaps(member)) == ([0], 0)
 
 
+@pytest.mark.slow
 async def test_pruning_many_topics_reads_the_history_once(
     member: RunningMember, client: Client, limiter: SpaceJobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +265,7 @@ async def test_pruned_prefix_does_not_count_against_the_history_size_limit(
         [kv async for kv in await client.state_at("config", revision=first)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "size"),
     [
@@ -305,6 +308,7 @@ async def test_a_limit_lets_a_consumer_finish_the_message_that_it_holds(
     assert (await kept(client), gaps(member)) == ([1], 0)
 
 
+@pytest.mark.slow
 async def test_topic_limit_does_not_inflate_the_measured_size_of_the_history(
     member: RunningMember, client: Client, limiter: SpaceJobs
 ) -> None:

@@ -38,18 +38,21 @@ class Reader:
                 await messages.done(one)
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("seed", seeds("TOPIC_LIMITS_SEED"))
 async def test_no_message_is_lost_silently(
     member: RunningMember, client: Client, limiter: SpaceJobs, kind: str, seed: int
 ) -> None:
-    rng, patterns = random.Random(seed), [*TOPICS, "shop.*", "*.paid", "*.clicks", "*"]
+    rng = random.Random(seed)
+    patterns = [*TOPICS, "shop.*", "*.paid", "*.clicks", "*"]
     rng.shuffle(patterns)
     readers: list[Reader] = []
     kept: dict[int, str] = {}  # the messages that a new subscription must get
     await client.set_unread_retention(0)
     for step in range(240):
-        choice, topic = rng.random(), rng.choice(TOPICS)
+        choice = rng.random()
+        topic = rng.choice(TOPICS)
         if step % 30 == 29:
             pattern = patterns.pop()
             readers.append(Reader(pattern, {at: one for at, one in kept.items() if fnmatch(one, pattern)}))

@@ -32,11 +32,13 @@ async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
         assert member.server.store.responses.used == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "txn", [pb.TxnRequest(success=[ALL, PUT]), pb.TxnRequest(compare=[EXISTS] * 128, success=[PUT])]
 )
 async def test_too_costly_txn_is_refused_and_changes_nothing(peer: Peer, txn: pb.TxnRequest) -> None:
-    stub, complete = TasksStub(peer.channel), tasks.TaskCompleteRequest(id="t", txn=txn)
+    stub = TasksStub(peer.channel)
+    complete = tasks.TaskCompleteRequest(id="t", txn=txn)
     for method, request in (
         (peer.kv.Txn, txn),
         (stub.Submit, tasks.TaskSubmitRequest(tasks=[tasks.Task(name="t")], txn=txn)),

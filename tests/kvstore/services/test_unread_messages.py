@@ -23,6 +23,7 @@ member = small_windows.member  # a fixture
 client = small_windows.client  # a fixture
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("unchecked", [False, True])
 @pytest.mark.parametrize("topic", ["orders", "*ers"])
@@ -252,7 +253,8 @@ async def test_unread_limit_and_retention_policy_are_set_independently(client: C
 async def test_prefixes_with_quotas_keep_their_unread_messages_and_the_largest_is_given_up_first(
     member: RunningMember, client: Client, kind: str
 ) -> None:
-    store, history = member.server.store, member.server.history
+    store = member.server.store
+    history = member.server.history
     await member.server.features.require_level("this test", schema.LEVEL_TRANSACTIONS)
     await client.set_unread_retention(3 * MARK_BYTES)
     for topic in ("orders", "clicks"):

@@ -63,7 +63,8 @@ class Member:
 
     async def stall(self, kind: str) -> asyncio.StreamReader:
         """Send an incomplete upload, and wait until the member has buffered it."""
-        sent, before = STALLED[kind], set(self.budget.backlogs)
+        sent = STALLED[kind]
+        before = set(self.budget.backlogs)
         url = self._urls[not sent.startswith(raw.PREFACE)]
         reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
         self.writers.append(writer)

@@ -62,7 +62,8 @@ async def test_rate_limited_user_is_refused_but_can_still_renew_leases(member: R
     ):
         kv: Any = rpc_pb2_grpc.KVStub(channel)
         leases: Any = rpc_pb2_grpc.LeaseStub(channel)
-        ann, put = await token_of(channel, "ann"), pb.PutRequest(key=b"ann/k")
+        ann = await token_of(channel, "ann")
+        put = pb.PutRequest(key=b"ann/k")
         await root.set_user_quota("ann", max_requests_per_second=2)
         lease = (await leases.LeaseGrant(pb.LeaseGrantRequest(TTL=60), metadata=ann)).ID
         # A lock makes several inner requests, which count as one request.
@@ -264,7 +265,8 @@ def test_gateway_streams_count_towards_the_watch_quota() -> None:
         client.auth.user_grant_role("root", "root")
         client.set_user_quota("root", max_watches=1)
         client.auth.enable()
-        url, (host, port) = f"http://{member.address}/v3", member.address.split(":")
+        url = f"http://{member.address}/v3"
+        (host, port) = member.address.split(":")
         with urlopen(f"{url}/auth/authenticate", b'{"name": "root", "password": "secret"}') as response:
             token = json.load(response)["token"]
         follow = Request(f"{url}/history/follow", b'{"key": "YQ=="}', {"Authorization": token})

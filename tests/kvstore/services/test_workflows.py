@@ -100,10 +100,12 @@ async def test_each_checkpoint_in_complete_many_has_its_own_outcome(member, clie
 async def test_journal_is_read_in_pages(client, size, count, pages):
     for _ in range(9):
         await client.txn(then=[signal(data=bytes(size)).request_signal] * count)
-    found, more = [], True
+    found = []
+    more = True
     while more:
         page = await client.tasks._journal_page("r", sum(found))
-        found, more = [*found, len(page.entries)], page.more
+        found = [*found, len(page.entries)]
+        more = page.more
     assert found == pages
     assert not (await client.tasks._journal_page("r", 2**64 - 1)).entries
 

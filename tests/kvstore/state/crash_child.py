@@ -115,7 +115,8 @@ async def ingest(path: Path, point: int) -> None:
     deletes.BIG_DELETE = deletes.FILE_KEYS_MIN = 50  # type: ignore[misc]
     deletes._CHUNK = 16  # type: ignore[misc]
     deletes.FILE_BYTES = 5000  # type: ignore[misc]
-    real, points = Engine.ingest, count()
+    real = Engine.ingest
+    points = count()
 
     def dying(self: Engine, file: TableFile) -> None:
         if next(points) == point:

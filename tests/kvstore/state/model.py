@@ -53,7 +53,8 @@ class Model:
         field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
         kvs.sort(key=lambda kv: getattr(kv, field), reverse=request.sort_order == pb.RangeRequest.DESCEND)
         if 0 < request.limit < len(kvs):
-            kvs, answer.more = kvs[: request.limit], True
+            kvs = kvs[: request.limit]
+            answer.more = True
         for kv in kvs:
             answer.kvs.add().CopyFrom(kv)
             if request.keys_only:

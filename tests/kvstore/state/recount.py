@@ -5,7 +5,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 
 def recount(store: MvccStore, prefix: bytes, below: bytes | None = None) -> tuple[int, int]:
-    scan, sizes = store.scan_latest(b"", below), []
+    scan = store.scan_latest(b"", below)
+    sizes = []
     while not scan.done:
         kvs = [KeyValue.FromString(kv) for _, kv in scan.rows(1000)]
         sizes += [len(kv.key) + len(kv.value) for kv in kvs if kv.key.startswith(prefix)]

@@ -22,11 +22,15 @@ def assert_index_matches(store):
     totals = count_totals(rows)
     if not totals.is_indexed:
         return
-    expected, stored, prunable, schedules = set(), Counter(), Counter(), Counter()
+    expected = set()
+    stored = Counter()
+    prunable = Counter()
+    schedules = Counter()
     finished = Counter()
     for row, _ in all_rows(rows, TASKS):
         status = read_status(store, row[1:].decode())
-        task, end = status.task, read_end(rows, status.task.id)
+        task = status.task
+        end = read_end(rows, status.task.id)
         is_message = is_subscription(task.queue)
         if is_message and status.state != FAILED and not (end and end.listing):
             continue

@@ -14,8 +14,12 @@ from kvstore.state.cluster.alarms import UNKNOWN_ALARM, read_alarms
 from kvstore.state.space_cost import op_cost, txn_cost
 from tests.kvstore.state.support import State, entry, response, state_hash
 
-GET, ACTIVATE, DEACTIVATE = pb.AlarmRequest.GET, pb.AlarmRequest.ACTIVATE, pb.AlarmRequest.DEACTIVATE
-NONE, NOSPACE, CORRUPT = pb.AlarmType.NONE, pb.AlarmType.NOSPACE, pb.AlarmType.CORRUPT
+GET = pb.AlarmRequest.GET
+ACTIVATE = pb.AlarmRequest.ACTIVATE
+DEACTIVATE = pb.AlarmRequest.DEACTIVATE
+NONE = pb.AlarmType.NONE
+NOSPACE = pb.AlarmType.NOSPACE
+CORRUPT = pb.AlarmType.CORRUPT
 Members = list[tuple[int, int]]
 
 
@@ -161,11 +165,13 @@ async def test_apply_does_not_depend_on_the_local_store_size(tmp_path: Path) -> 
         [alarm(DEACTIVATE, 2), pb.PutRequest(key=b"z"), alarm(ACTIVATE, 9, CORRUPT), *FREE],
         [alarm(DEACTIVATE, 9, CORRUPT), pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"), COSTLY[2]],
     ]
-    entries, sequence = [], 1
+    entries = []
+    sequence = 1
     for index, batch in enumerate(requests, 1):
         entries.append(entry(index, sequence, batch))  # type: ignore[arg-type]
         sequence += len(batch)
-    plain, full = State(tmp_path / "plain"), State(tmp_path / "full")
+    plain = State(tmp_path / "plain")
+    full = State(tmp_path / "full")
     full.store.live = full.store.live._replace(base_keys=2**40)  # as if it held far more than its quota
     for one in entries:
         await plain.feed([one])

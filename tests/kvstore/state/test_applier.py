@@ -226,7 +226,8 @@ async def test_readers_never_see_half_of_a_big_delete(
         monkeypatch.setattr(Budget, "pause", real)  # pauses of the reads below must not re-enter this hook
         with state.store.view() as view:
             old = pb.RangeRequest(key=b"k", range_end=b"l", count_only=True, revision=view.current_revision)
-            latest, pinned = await range_(view, everything), await range_(view, old)
+            latest = await range_(view, everything)
+            pinned = await range_(view, old)
             assert latest.count == pinned.count
             seen.append((view.current_revision, latest.count))
             assert await read_events(view, view.current_revision + 1, 1 << 40) == []

@@ -206,11 +206,15 @@ async def test_users_survive_a_restart_and_do_not_affect_hash_kv(tmp_path: Path)
 
 # -- determinism -------------------------------------------------------------------------------------
 
-USERS, ROLES, KEYS = ["root", "ann", "bob", ""], ["web", "ops", "root"], [b"a", b"b", b"c", b"d"]
+USERS = ["root", "ann", "bob", ""]
+ROLES = ["web", "ops", "root"]
+KEYS = [b"a", b"b", b"c", b"d"]
 
 
 def a_request(rng: Random) -> Message:
-    user, role, key = rng.choice(USERS[:3]), rng.choice(ROLES), rng.choice(KEYS)
+    user = rng.choice(USERS[:3])
+    role = rng.choice(ROLES)
+    key = rng.choice(KEYS)
     put = pb.PutRequest(
         key=key, value=b"%d" % rng.randrange(9), lease=rng.choice([0, 0, 7]), prev_kv=rng.random() < 0.3
     )
@@ -250,7 +254,9 @@ def make_entries(rng: Random, count: int) -> list[Entry]:
         encode_request(op_of(one), one.SerializeToString(), MEMBER, 1, at, "root", 10**6)
         for at, one in enumerate(first, 1)
     ]
-    entries, sequence, revision = [Entry(1, encode_batch(1000, head))], len(first), 10
+    entries = [Entry(1, encode_batch(1000, head))]
+    sequence = len(first)
+    revision = 10
     for index in range(2, count + 2):
         wrapped = []
         for _ in range(rng.choice([1, 2, 8])):
@@ -273,8 +279,11 @@ async def test_members_agree_at_every_index(tmp_path: Path, seed: int, monkeypat
     for which, size in enumerate((1, 7, 1000)):
         monkeypatch.setattr(applier_module, "GROUP_BYTES", [1, 2000, 1 << 30][which])
         path = tmp_path / str(which)
-        state, hashes, answers = State(path), {}, {}
-        at, restarted = 0, which != 1
+        state = State(path)
+        hashes = {}
+        answers = {}
+        at = 0
+        restarted = which != 1
         while at < len(entries):
             await state.feed(entries[at : at + size])
             at = min(at + size, len(entries))

@@ -21,7 +21,8 @@ STEP = 7
 @pytest.mark.parametrize("seed", range(6))
 async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(clearing, "STEP_MAX", STEP)
-    random, cluster = Random(seed), Cluster(tmp_path / "s")
+    random = Random(seed)
+    cluster = Cluster(tmp_path / "s")
     ledger = cluster.state.applier.tasks.ledger
 
     async def feed(revisions: range) -> Result:
@@ -44,7 +45,8 @@ async def test_only_dead_letters_survive_a_seek(tmp_path: Path, monkeypatch: pyt
     for delivery in cluster.assigned[1:6]:
         await cluster.fail(delivery)
     await cluster.ask(cancel=TaskCancelRequest(id=unfinished()[-1]))
-    left, assigned = len(unfinished()), len(cluster.assigned)
+    left = len(unfinished())
+    assigned = len(cluster.assigned)
 
     await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription={"name": "mail"}, from_revision=0))
     while ledger.queues[MAIL].row.clearing:

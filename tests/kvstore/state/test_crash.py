@@ -78,7 +78,8 @@ async def test_crash_during_compaction_keeps_the_visible_state_and_compaction_re
     entries = compaction_entries()
     reference = State(tmp_path / "reference")
     await reference.feed(entries)
-    expected, revision = state_hash(reference.store), reference.store.current_revision
+    expected = state_hash(reference.store)
+    revision = reference.store.current_revision
     await Compactor(reference.store).run()
     assert state_hash(reference.store) == expected
     rows = version_rows(reference.store)

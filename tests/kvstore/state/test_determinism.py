@@ -22,7 +22,8 @@ from tests.support.seed import tiered
 
 
 def make_entries(rng: Random, count: int) -> list[Entry]:
-    model, sequence = Model(), {7: 0, 8: 0}
+    model = Model()
+    sequence = {7: 0, 8: 0}
     entries: list[Entry] = []
     while len(entries) < count:
         requests: list[Message] = []
@@ -84,7 +85,8 @@ async def test_three_members_agree_at_every_index(tmp_path: Path, seed: int, mon
         for index, found in hashes[which].items():
             assert found == hashes[0][index], f"diverged at index {index}"
     assert members[0].store.current_revision > 100
-    first, last = max(members[0].store.first_revision, 1), members[0].store.current_revision
+    first = max(members[0].store.first_revision, 1)
+    last = members[0].store.current_revision
     assert len({await digest(member.store, first, last) for member in members}) == 1
     for member in members:
         member.close()

@@ -29,7 +29,8 @@ async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_orde
 
 
 async def test_fast_path_applies_dispatches_and_acknowledgements_like_the_general_path(tmp_path: Path) -> None:
-    put, found = PutRequest(key=b"k", value=b"v"), []
+    put = PutRequest(key=b"k", value=b"v")
+    found = []
     # Neither last request changes anything, but a delete takes its entry to the general path.
     for name, last in (("fast", ack()), ("general", DeleteRangeRequest(key=b"none"))):
         cluster = Cluster(tmp_path / name)

@@ -300,6 +300,7 @@ async def test_big_delete_detaches_all_keys_from_their_lease(state: State) -> No
     assert state.store.get_latest(b"k00004") is not None
 
 
+@pytest.mark.slow
 async def test_large_revoke_yields_to_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The revoke works in slices. Its 30,000 keys are scattered among others, so no single range covers them."""
     keys = names(30_000)
@@ -340,7 +341,8 @@ async def test_sweep_of_many_small_leases_yields_and_updates_the_revoked_set_onc
     state = State(tmp_path / "s", options=StoreOptions(clock=itertools.count(step=100_000).__next__))
     await delete_keys_of_many_leases(state, range(1, 301))
     sweeping = asyncio.create_task(LeaseSweeper(state.store).run())
-    progress, sizes = set(), set()
+    progress = set()
+    sizes = set()
     while not sweeping.done():
         progress.add(len(state.store.engine.scan(b"k", b"l").keys(300)))
         sizes.add(len(state.store.ended))

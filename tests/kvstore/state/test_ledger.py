@@ -173,17 +173,24 @@ def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyP
     run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) -> None:
     """Members of earlier versions offer items one by one, and all members must store the same bytes."""
-    random, now = Random(seed), 10 * SECOND
-    together, each = Member(restarts=False), Member(restarts=seed % 2 == 0)
+    random = Random(seed)
+    now = 10 * SECOND
+    together = Member(restarts=False)
+    each = Member(restarts=seed % 2 == 0)
     for step in range(150):
         now += random.choice([1, SECOND])
-        worker, capacity, reports_starts = random.choice([1, 2, 2**62, -7]), random.randrange(20), random.random() < 0.5
+        worker = random.choice([1, 2, 2**62, -7])
+        capacity = random.randrange(20)
+        reports_starts = random.random() < 0.5
         limit = ("limit", "a", random.random() < 0.1, random.choice([0] * 8 + [3]), random.choice([0] * 8 + [2]))
-        starts, held = random.choice([2, 1000, 1000]), random.choice([5, 1000, 1000])
-        items, hold_ms = [f"é{step}.{at}" for at in range(random.randrange(16))], random.choice([0, 500])
+        starts = random.choice([2, 1000, 1000])
+        held = random.choice([5, 1000, 1000])
+        items = [f"é{step}.{at}" for at in range(random.randrange(16))]
+        hold_ms = random.choice([0, 500])
         settled = random.choice([0, 5, 100])
         for member in (together, each):
             ledger = member.begin()

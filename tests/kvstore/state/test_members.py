@@ -13,7 +13,10 @@ from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.state.command import Op, UnknownRequest, encode_batch, encode_request
 from tests.kvstore.state.support import Entry, State, state_hash
 
-A, B, C, NEW = 0xA, 0xB, 0xC, 0xD
+A = 0xA
+B = 0xB
+C = 0xC
+NEW = 0xD
 FIRST = [Member(id=one, name=f"m{one:x}", peer_urls=(f"http://{one:x}:1",)) for one in (A, B, C)]
 
 
@@ -80,7 +83,9 @@ async def test_member_table_ignores_joint_configurations(tmp_path: Path) -> None
     for entry in history():
         await state.feed([entry])
         seen.append({member.id: member.is_learner for member in table.members()})
-    three, learner, voter = {A: False, B: False, C: False}, {NEW: True}, {NEW: False}
+    three = {A: False, B: False, C: False}
+    learner = {NEW: True}
+    voter = {NEW: False}
     joined = three | voter
     left = {A: False, B: False, NEW: False}
     assert seen == [three, three | learner, three | learner, three | learner, joined, joined, joined, left]

@@ -83,6 +83,7 @@ async def compare_events(state: State, model: Model, handed_over: bool) -> None:
             assert prev_kv(state.store, event.key, revision.revision) == known
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("big", [False, True], ids=["", "big"])
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_requests_get_the_same_responses_as_from_the_model(
@@ -93,8 +94,10 @@ async def test_random_requests_get_the_same_responses_as_from_the_model(
         monkeypatch.setattr(deletes, "BIG_DELETE", SMALL)
     rng = Random(seed)
     options = StoreOptions(large_bytes=1 if big else schema.LARGE_BYTES)
-    state, model = State(tmp_path / "s", options=options), Model()
-    compactor, sweeper = Compactor(state.store), LeaseSweeper(state.store)
+    state = State(tmp_path / "s", options=options)
+    model = Model()
+    compactor = Compactor(state.store)
+    sweeper = LeaseSweeper(state.store)
     swept = 0
     for _ in range(150):
         requests = []

@@ -25,9 +25,11 @@ def is_plain(put):
 
 
 def test_bytes_accepted_as_a_plain_put_parse_as_one_with_protobuf():
-    rng, passed = random.Random(1), 0
+    rng = random.Random(1)
+    passed = 0
     for _ in range(20_000):
-        key, value = rng.randbytes(rng.choice([0, 1, 127, 128])), bytes(rng.choice([0, 1, 127, 128, 16_383, 16_384]))
+        key = rng.randbytes(rng.choice([0, 1, 127, 128]))
+        value = bytes(rng.choice([0, 1, 127, 128, 16_383, 16_384]))
         raw = bytearray(PutRequest(key=key, value=value, ignore_value=not rng.randrange(4)).SerializeToString())
         at = rng.choice([0, len(key) + 2, len(raw)]) + rng.randrange(3)
         raw[at : at + rng.randrange(2)] = rng.randbytes(rng.randrange(2))
@@ -54,9 +56,11 @@ def has_its_form(txn):
 
 @pytest.mark.parametrize("rounds", [8000, pytest.param(30_000, marks=pytest.mark.long)])
 def test_bytes_accepted_as_a_compare_and_set_parse_as_one_with_protobuf(rounds):
-    rng, passed = random.Random(1), 0
+    rng = random.Random(1)
+    passed = 0
     for _ in range(rounds):
-        key, value = rng.randbytes(rng.choice([0, 1, 1, 2, 128])), bytes(rng.choice([0, 1, 1, 128, 16_384]))
+        key = rng.randbytes(rng.choice([0, 1, 1, 2, 128]))
+        value = bytes(rng.choice([0, 1, 1, 128, 16_384]))
         raw = bytearray(
             compare_and_set(key, value, rng.choice([0, 1, 300, 2**60, -1]), rng.randrange(2)).SerializeToString()
         )
@@ -72,16 +76,21 @@ def test_bytes_accepted_as_a_compare_and_set_parse_as_one_with_protobuf(rounds):
 
 
 def batch_of(rng, sequences, most):
-    requests, member, who = [], 1, rng.choice(IDENTITIES)
+    requests = []
+    member = 1
+    who = rng.choice(IDENTITIES)
     for _ in range(rng.randint(1, most)):
         member = member if rng.randrange(most) else rng.choice([1, 2, 2**64 - 1])
         who = who if rng.randrange(5) else rng.choice(IDENTITIES)
         sequences[member] += rng.choice([1, 1, 200]) if rng.randrange(3 * most) else 0
-        key, value = b"%d" % rng.randrange(50) * rng.choice([1, 1, 70]), rng.randbytes(rng.choice([1, 1, 128, 5000]))
-        op, request = Op.PUT, PutRequest(key=key, value=value)
+        key = b"%d" % rng.randrange(50) * rng.choice([1, 1, 70])
+        value = rng.randbytes(rng.choice([1, 1, 128, 5000]))
+        op = Op.PUT
+        request = PutRequest(key=key, value=value)
         if not rng.randrange(3):
             key = rng.choice([key, b"new%d" % rng.randrange(300)])
-            op, request = Op.TXN, compare_and_set(key, value * 4, rng.choice([0, rng.randrange(9)]), rng.randrange(2))
+            op = Op.TXN
+            request = compare_and_set(key, value * 4, rng.choice([0, rng.randrange(9)]), rng.randrange(2))
         elif not rng.randrange(8):
             op, request = rng.choice([(Op.ACK, ACK), (Op.TASK, TaskCommand(feed=TasksFeed(queue="none")))])
         requests.append(encode_request(op, request.SerializeToString(), member, 1, sequences[member], *who))
@@ -94,7 +103,8 @@ def request_in(run, at):
     request = Request(member=run.member, boot=run.boot, sequence=run.sequences[at])
     request.user, request.auth_revision = run.who
     if condition := run.conditions.get(at):
-        revision, gets = Compare.FromString(condition.compare).mod_revision, condition.request().txn.failure
+        revision = Compare.FromString(condition.compare).mod_revision
+        gets = condition.request().txn.failure
         request.txn.CopyFrom(compare_and_set(run.keys[at], run.values[at], revision, gets))
     else:
         request.put.CopyFrom(PutRequest(key=run.keys[at], value=run.values[at]))
@@ -103,7 +113,8 @@ def request_in(run, at):
 
 @pytest.mark.parametrize("rounds", [8000, pytest.param(30_000, marks=pytest.mark.long)])
 def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
-    rng, read = random.Random(1), 0
+    rng = random.Random(1)
+    read = 0
     for _ in range(rounds):
         raw = bytearray(batch_of(rng, Counter(), 3))
         at = rng.choice([rng.randrange(70), len(raw) - 1])
@@ -118,7 +129,8 @@ def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
 
 
 async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_path, monkeypatch):
-    rng, sequences = random.Random(1), Counter()
+    rng = random.Random(1)
+    sequences = Counter()
     batches = [batch_of(rng, sequences, rng.choice([1, 5, 5, 600])) for _ in range(60)]
     assert sum(bool(runs_of(one)) for one in batches) > 30
     level = FeatureLevel(level=schema.LEVEL_TRANSACTIONS).SerializeToString()
@@ -126,7 +138,8 @@ async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_pa
     found = []
     for name, reader in (("by hand", runs_of), ("by protobuf", lambda _: [])):
         monkeypatch.setattr("kvstore.state.shortcuts.runs_of", reader)
-        store, sinks = MvccStore.open(tmp_path / name), Mock()
+        store = MvccStore.open(tmp_path / name)
+        sinks = Mock()
         entries = [Entry(index, 1, one) for index, one in enumerate([*batches, *batches[-5:]], 1)]
         await Applier(store, 1, 1, sinks).apply(entries)
         found.append((store.scan(b"\0", b"\xff").rest(), sinks.results.call_args_list))

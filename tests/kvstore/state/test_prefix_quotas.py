@@ -68,7 +68,8 @@ def a_keys_op(rng: Random) -> KeysOp:
 
 
 def a_request(rng: Random, store: MvccStore) -> Message:
-    prefix, chance = rng.choice(PREFIXES), rng.random()
+    prefix = rng.choice(PREFIXES)
+    chance = rng.random()
     if chance < 0.06:
         return quota(prefix, max_keys=rng.choice([0, 1, 2, 4]), max_bytes=rng.choice([0, 10, 200, 500]))
     if chance < 0.08:
@@ -82,13 +83,16 @@ def a_request(rng: Random, store: MvccStore) -> Message:
     return workload.a_write(rng, store.current_revision, store.compact_revision)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(12), in_ci=2))
 async def test_random_requests_keep_usage_exact_and_are_refused_only_over_quota(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(quota_commands, "STEP_KEYS", 2)
     monkeypatch.setattr(deletes, "BIG_DELETE", 1 if seed % 2 else 10_000)
-    rng, store, log = Random(seed), state.store, [entry(1, 1, [LEVEL])]
+    rng = Random(seed)
+    store = state.store
+    log = [entry(1, 1, [LEVEL])]
 
     async def apply(*requests: Message) -> Result:
         log.append(entry(store.applied_index + 1, state.sequence + 1, requests, time=state.time))
@@ -99,7 +103,8 @@ async def test_random_requests_keep_usage_exact_and_are_refused_only_over_quota(
         state.time, request = step * SECOND // 4, a_request(rng, store)
         limits = {prefix: (one.max_keys, one.max_bytes) for prefix, one in store.quotas.prefixes.items()}
         counting = [prefix for prefix, one in store.quotas.prefixes.items() if one.HasField("uncounted")]
-        before, revision = {prefix: recount(store, prefix) for prefix in limits}, store.current_revision
+        before = {prefix: recount(store, prefix) for prefix in limits}
+        revision = store.current_revision
         was_refused = is_refused(await apply(request))
         if was_refused:  # apply the request without limits, to see whether it would have exceeded one
             refusals += 1

@@ -55,9 +55,11 @@ class Pair:
 
     async def apply(self, *writes: tuple[Message, str], user: str = "") -> list[Result]:
         """Apply (request, idempotency key) pairs in one entry."""
-        sequences, wrapped = range(self.first.sequence + 1, self.first.sequence + 1 + len(writes)), []
+        sequences = range(self.first.sequence + 1, self.first.sequence + 1 + len(writes))
+        wrapped = []
         for sequence, (request, key) in zip(sequences, writes, strict=True):
-            op, raw = OPS[type(request)], request.SerializeToString()
+            op = OPS[type(request)]
+            raw = request.SerializeToString()
             tag = idempotency_tag_of(SimpleNamespace(text=lambda _, key=key: key), bytes([op]), raw)  # type: ignore[arg-type]
             wrapped.append(encode_request(op, raw, MEMBER, 1, sequence, user, tag=tag))
         self.first.sequence += len(writes)
@@ -260,7 +262,8 @@ async def test_small_responses_are_still_stored_after_large_ones_are_dropped(pai
 
 async def test_erasure_removes_values_from_stored_responses(pair: Pair) -> None:
     await pair.one(pb.PutRequest(key=b"a", value=b"secret"))
-    delete, erase = pb.DeleteRangeRequest(key=b"a", prev_kv=True), HistoryCommand(erase=Erasure(key=b"a"))
+    delete = pb.DeleteRangeRequest(key=b"a", prev_kv=True)
+    erase = HistoryCommand(erase=Erasure(key=b"a"))
     await pair.one(delete, "delete")
     assert any(row.startswith(schema.RECEIPT) for row in rows_with(pair.store.engine, b"secret"))
     erased, repeat = await pair.apply((erase, "erase"), (delete, "delete"))

@@ -59,13 +59,15 @@ def subscription_commands(cluster: Cluster, rng: Random, ids: list[str]) -> Iter
     yield {"feed": feed | {"changes": changes}}
     yield {"feed": feed | {"changes": changes, "deferred": {"keys": [{"order": b"k", "place": source.place}]}}}
     check = {"queue": MAIL, "id": source.id, "gaps": source.gaps, "pruned": rng.sample(ids, len(ids) // 4)}
-    span, gap = {"after": source.place, "before_revision": first + 1}, {"first_revision": 1, "last_revision": first}
+    span = {"after": source.place, "before_revision": first + 1}
+    gap = {"first_revision": 1, "last_revision": first}
     yield {"checked": {"checks": [check | {"checked": span, "gap": rng.choice([None, gap])}]}}
     yield {"add_dead_letter": {"name": "mail", "id": source.id, "place": {"revision": rng.choice([2, 3])}}}
 
 
 def commands(cluster: Cluster, rng: Random) -> Iterator[dict]:
-    store, ledger = cluster.state.store, cluster.state.applier.tasks.ledger
+    store = cluster.state.store
+    ledger = cluster.state.applier.tasks.ledger
     ids = [row[2:].decode() for row, _ in store.scan(b"qi", b"qj").rows(60)] or IDS
     timers = [row[1:] for row, _ in store.scan(b"qt", b"qu").rows(60)]
     yield from subscription_commands(cluster, rng, ids)
@@ -116,12 +118,15 @@ async def drain(cluster: Cluster) -> None:
             return
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "2")))))
 async def test_members_agree_under_random_commands_and_no_rows_leak(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(clearing, "STEP_MAX", 3)
-    rng, cluster, restarted = Random(seed), Cluster(tmp_path / "a"), State(tmp_path / "b")
+    rng = Random(seed)
+    cluster = Cluster(tmp_path / "a")
+    restarted = State(tmp_path / "b")
     state = cluster.state
     wanted = [FeatureLevel(level=schema.LEVEL_NEWEST), LeaseGrantRequest(ID=WORKER, TTL=10)]
     for index in range(1, 800):

@@ -36,7 +36,8 @@ async def test_the_rows_of_queues_do_not_depend_on_batching(tmp_path) -> None:
         TaskCommand(submit={"tasks": [Task(id="album", queue="albums", waits_for=1)]}),
     ]
     entries = [entry(index, index, [command]) for index, command in enumerate(commands, 1)]
-    singly, together = State(tmp_path / "singly"), State(tmp_path / "together")
+    singly = State(tmp_path / "singly")
+    together = State(tmp_path / "together")
     for one in entries:
         await singly.feed([one])
     await together.feed(entries)

@@ -20,7 +20,9 @@ OPTIONS: list[dict[str, object]] = [
 
 async def run(path: Path) -> list[object]:
     """Return the results and the final state of a workload with repeated ids and stale tokens."""
-    cluster, random, seen = Cluster(path), Random(1), list[object]()
+    cluster = Cluster(path)
+    random = Random(1)
+    seen = list[object]()
     await cluster.work(capacity=2, queues=("q", "r"))
     for step in range(300):
         if step % 20 == 0:

@@ -349,7 +349,9 @@ def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR
             payload=b"x" * rng.choice([9, 9000]),
         )
         task.delay_ms, task.run_timeout_ms = rng.choice([0, 0, 5]), rng.choice([0, 3])
-        task.unique_key, task.retries, task.keep_ms = rng.choice(["", "", "k"]), 1, 20
+        task.unique_key = rng.choice(["", "", "k"])
+        task.retries = 1
+        task.keep_ms = 20
         if not task.unique_key and rng.random() < 0.5:
             last = Task(id=f"last{number}", queue=task.queue, waits_for=1, keep_ms=20)
             task.then = last.id
@@ -375,10 +377,13 @@ def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR
     return TaskCommand(work=TaskWorkRequest(worker=rng.randint(1, 4), queues=queues, capacity=rng.randint(0, 3)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(3)))
 async def test_members_agree_regardless_of_entry_grouping_and_restarts(tmp_path: Path, seed: int) -> None:
-    rng, entries = Random(seed), []
-    first, states = State(tmp_path / "first"), []
+    rng = Random(seed)
+    entries = []
+    first = State(tmp_path / "first")
+    states = []
     ledger = first.applier.tasks.ledger
     for number in range(400):
         now = SECOND + number * MILLISECOND

@@ -72,6 +72,7 @@ def steps(cluster: Cluster, rng):
     yield lambda: cluster.ask(work={"worker": WORKER, "queues": ["q", MAIL], "capacity": 3, "reports_starts": True})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "4"))), in_ci=2))
 async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):
     rng = Random(seed)

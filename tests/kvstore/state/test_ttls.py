@@ -41,9 +41,11 @@ async def state(tmp_path: Path) -> AsyncIterator[State]:
 
 
 def _operation(rng: Random, depth: int = 0):
-    key, ttl = rng.choice(KEYS), rng.choice([0.001, 0.002, 0.005, 5])
+    key = rng.choice(KEYS)
+    ttl = rng.choice([0.001, 0.002, 0.005, 5])
     span = {"range_end": rng.choice([None, None, b"c", b"\0"])}
-    lease, keeps = rng.choice([0, 0, 1]), rng.random() < 0.1
+    lease = rng.choice([0, 0, 1])
+    keeps = rng.random() < 0.1
     bounds = {"minimum": rng.choice([None, None, 0]), "maximum": rng.choice([None, None, 3])}
     makers = [
         (3, lambda: txn.put(key, rng.choice(VALUES), ttl=ttl, lease=lease, prev_kv=rng.random() < 0.3)),
@@ -78,9 +80,12 @@ def _request(rng: Random):
 @pytest.mark.parametrize("seed", tiered(range(20), in_ci=2))
 async def test_random_requests_match_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", [10_000, 1][seed % 2])
-    rng, model = Random(seed), TtlModel()
-    single, grouped = State(tmp_path / "single"), State(tmp_path / "grouped", member=8)
-    entries, sequence = [entry(1, 1, SETUP, time=SECOND)], len(SETUP) + 1
+    rng = Random(seed)
+    model = TtlModel()
+    single = State(tmp_path / "single")
+    grouped = State(tmp_path / "grouped", member=8)
+    entries = [entry(1, 1, SETUP, time=SECOND)]
+    sequence = len(SETUP) + 1
     await single.feed(entries)
     model.apply(SETUP[1])
     model.now = SECOND

@@ -59,6 +59,7 @@ def puts(count: int, value: bytes = b"v", lease: int = 0) -> list[Message]:
     return [pb.PutRequest(key=b"k%05d" % at, value=value, lease=lease) for at in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_",
     [
@@ -175,11 +176,14 @@ async def test_scans_of_a_write_group_match_a_dictionary(
     monkeypatch.setattr(deletes, "BIG_DELETE", 25)
     rng = random.Random(seed)
     await state.apply(*puts(60))
-    group, live = WriteGroup(state.store), {b"k%05d" % at for at in range(60)}
+    group = WriteGroup(state.store)
+    live = {b"k%05d" % at for at in range(60)}
     for _ in range(150):
         at = rng.randrange(70)
-        key, end = b"k%05d" % at, b"k%05d" % (at + rng.randrange(-1, 6))
-        prev, choice = group.get_latest(key), rng.random()
+        key = b"k%05d" % at
+        end = b"k%05d" % (at + rng.randrange(-1, 6))
+        prev = group.get_latest(key)
+        choice = rng.random()
         assert (prev is not None) == (key in live)
         if choice < 0.6:
             group.put(key, b"new", 0, prev)
@@ -191,8 +195,10 @@ async def test_scans_of_a_write_group_match_a_dictionary(
             await deletes.delete_keys(group, key, end, None)
             live = {one for one in live if not key <= one < end}
         group.end_request()
-        low, high = b"k%05d" % rng.randrange(40), rng.choice([None, b"k%05d" % rng.randrange(70)])
-        scan, found = group.scan_latest(low, high), []
+        low = b"k%05d" % rng.randrange(40)
+        high = rng.choice([None, b"k%05d" % rng.randrange(70)])
+        scan = group.scan_latest(low, high)
+        found = []
         while not scan.done:
             found += scan.rows(rng.randint(1, 9))
         expected = [one for one in sorted(live) if contains(low, high, one)]

@@ -67,7 +67,8 @@ class TtlModel(Model):
             txn = keys_pb2.KeysTxnRequest(success=[request])
             path: list[bool] = []
             self.choose(txn, path)
-            self.deleted, self._increments = [], []
+            self.deleted = []
+            self._increments = []
             self.check_ops(txn, iter(path))
             for increment, before in self._increments:
                 _sum(increment, before)
@@ -80,11 +81,13 @@ class TtlModel(Model):
     def _end_revision(self) -> None:
         if self.changes:
             self.revision += 1
-            self.events[self.revision], self.changes = self.changes, []
+            self.events[self.revision] = self.changes
+            self.changes = []
             self.past[self.revision] = dict(self.keys)
 
     def _begin_writing(self) -> None:
-        written, self._written = self._written, []
+        written = self._written
+        self._written = []
         if written:
             for key in filter(self.has_expired, written):
                 self.replaced += 1
@@ -149,7 +152,8 @@ class TtlModel(Model):
         return super().revoke(request)
 
     def increment(self, request):
-        before, deadline = self.live(request.key), self.deadlines.get(request.key)
+        before = self.live(request.key)
+        deadline = self.deadlines.get(request.key)
         number = _sum(request, before)
         put = keys_pb2.KeysPutRequest(key=request.key, value=b"%d" % number, ignore_lease=True)
         put.ttl_ms = request.ttl_ms if before is None else 0
@@ -168,7 +172,8 @@ class TtlModel(Model):
         return keys_pb2.ExpireResponse(exists=exists)
 
     def time_to_live(self, request):
-        exists, deadline = self.live(request.key) is not None, self.deadlines.get(request.key)
+        exists = self.live(request.key) is not None
+        deadline = self.deadlines.get(request.key)
         left = max((deadline - self.now) // MILLISECOND, 1) if exists and deadline else 0
         return keys_pb2.TimeToLiveResponse(exists=exists, ttl_ms=left)
 

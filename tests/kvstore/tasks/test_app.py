@@ -207,7 +207,8 @@ async def test_a_full_cluster_takes_no_new_work_but_can_be_drained(member: Runni
     with pytest.raises(NoSpace):
         await app.client.lease_grant(1000)
     async with Session(app.client, 1000, outlasts_outages=True) as session:
-        stream, done = aiter(tasks.work(session.lease, ["default"], 1)), 0
+        stream = aiter(tasks.work(session.lease, ["default"], 1))
+        done = 0
         while done < 7:
             for attempt in (await anext(stream)).attempts:
                 with pytest.raises(NoSpace):
@@ -290,6 +291,7 @@ async def test_an_app_works_on_both_sides_of_a_fork(member: RunningMember) -> No
 # Reading keys
 
 
+@pytest.mark.slow
 async def test_task_can_read_keys_in_a_thread_a_coroutine_or_a_child_process(worker: Worker) -> None:
     for function in (count, count_async, count_in_child):
         await (await app.submit(function, "n")).result(60)

@@ -81,6 +81,7 @@ async def ping(app: App) -> None:
     assert await (await app.submit(app.functions["ping"])).result(20) == "pong"
 
 
+@pytest.mark.slow
 async def test_any_exception_fails_only_its_attempt(app: App) -> None:
     @app.task(retries=0)
     def in_thread(index: int) -> None:
@@ -182,7 +183,9 @@ async def test_unknown_task_is_delayed_until_a_worker_has_registered_it(app: App
 
 
 async def test_a_cluster_that_ignores_delays_does_not_make_the_worker_spin(app: App, monkeypatch) -> None:
-    fail, sleep, steps = TaskCalls.fail, asyncio.sleep, []
+    fail = TaskCalls.fail
+    sleep = asyncio.sleep
+    steps = []
 
     async def fail_without_delay(*arguments: Any, delay: float | None, **options: Any) -> str:
         steps.append("release")
@@ -232,12 +235,14 @@ async def test_outage_longer_than_the_lease_and_run_timeout_uses_up_no_attempt(a
     async with working(app, ttl=2) as worker:
         handle = await app.submit(patient)
         await until(lambda: any(job.started_at for job in worker._jobs.values()))
-        member.server.leader_id, member.server.write_error = 0, NO_LEADER
+        member.server.leader_id = 0
+        member.server.write_error = NO_LEADER
         finish.set()
         await asyncio.sleep(2.2)  # the outage lasts longer than the lease's TTL
         member.server.clock += 601
         member.server.leases.role_changed(True, member.server.raft_term)
-        member.server.leader_id, member.server.write_error = member.server.member_id, None
+        member.server.leader_id = member.server.member_id
+        member.server.write_error = None
         assert await handle.result(20) == 1
 
 
@@ -273,7 +278,8 @@ async def test_superseded_worker_stream_gets_no_cancellations_for_its_attempts(a
 
 
 async def test_tasks_suspected_of_killing_workers_run_one_at_a_time(app: App) -> None:
-    inside, most = set(), []
+    inside = set()
+    most = []
 
     @app.task
     async def suspect() -> None:
@@ -367,7 +373,9 @@ async def test_django_connections_are_cleaned_up_around_each_task(app: App, monk
 async def test_read_in_a_task_survives_an_outage(app: App, run_timeout: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.tasks.change.OUTAGE_SECONDS", 0.01)
     monkeypatch.setattr("kvstore.tasks.change.RETRY_SECONDS", 0.01)
-    runs, reads, get = [], [], Client.get
+    runs = []
+    reads = []
+    get = Client.get
 
     async def failing_get(client: Client, key: bytes) -> Any:
         reads.append(key)

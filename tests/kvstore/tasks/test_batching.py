@@ -63,7 +63,9 @@ async def test_submit_uses_an_idempotency_key_only_if_the_task_id_cannot_dedupli
 
 
 async def test_threads_are_reused_and_a_hung_call_blocks_no_other_call() -> None:
-    threads, release, used = Threads(), threading.Event(), list[threading.Thread]()
+    threads = Threads()
+    release = threading.Event()
+    used = list[threading.Thread]()
 
     def call(hangs: bool) -> Callable[[], None]:
         if hangs:

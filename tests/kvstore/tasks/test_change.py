@@ -102,6 +102,7 @@ def test_common_repeated_writes_are_accepted(names):
     assert is_accepted(names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("length", "stored"),
     [
@@ -179,7 +180,8 @@ async def call_in_transaction(app, key, names):
 
 
 async def call_one_by_one(app, key, names):
-    reads, responses = [], []
+    reads = []
+    responses = []
     for name in names:
         method, options = CALLS[name]
         if method == "get":

@@ -55,6 +55,7 @@ async def test_child_process_is_reused_until_a_timeout_kills_it_and_its_descenda
         await until(lambda: not any(map(is_alive, processes)))
 
 
+@pytest.mark.slow
 async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -71,6 +72,7 @@ async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
         await until((tmp_path / str(large)).exists, "the end of the process hook")
 
 
+@pytest.mark.slow
 async def test_child_warns_of_a_hook_that_is_not_registered_on_import(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -54,6 +54,7 @@ def describe_results() -> list[str]:
     return [type(one).__name__ for one in current().results]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolated", [False, True])
 async def test_failure_handlers_and_final_group_tasks_receive_the_failures(app: App, isolated: bool) -> None:
     app.task_defaults["on_failure"] = app.task(isolated=isolated)(record_failure).task("failed/")
@@ -76,6 +77,7 @@ def count_visit() -> None:
     current().put("visits/last", "ann", ttl=2000)
 
 
+@pytest.mark.slow
 async def test_isolated_task_can_increment_counters_and_set_ttls(app: App) -> None:
     function = app.task(isolated=True)(count_visit)
     await app.client.put("visits/last", "bob")
@@ -123,11 +125,9 @@ async def test_a_completion_over_a_quota_fails_the_attempt(app: App) -> None:
 
 
 async def test_being_throttled_costs_no_attempt(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
-    in_task, in_completion, complete = (
-        [RateLimited("later")],
-        [NoSpace("full"), RateLimited("later")],
-        TaskCalls.complete,
-    )
+    in_task = [RateLimited("later")]
+    in_completion = [NoSpace("full"), RateLimited("later")]
+    complete = TaskCalls.complete
 
     async def throttled(*args: Any, **kwargs: Any) -> Any:
         if in_completion:  # The worker waits a second after each error, which adds up to more than the run timeout.

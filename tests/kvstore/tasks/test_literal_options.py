@@ -47,7 +47,8 @@ def test_zero_option_is_not_replaced_by_the_default() -> None:
 
 @pytest.mark.parametrize("limit", ["rate", "concurrency"])
 async def test_a_worker_does_not_prefetch_while_a_queue_has_a_limit(member: RunningMember, limit: str) -> None:
-    go, ledger = asyncio.Event(), member.server.tasks.ledger
+    go = asyncio.Event()
+    ledger = member.server.tasks.ledger
     async with App(member.url) as app:
         wait = app.task(name="wait")(go.wait)
         await app.client.tasks.set_queue("default", **{limit: 1000})
@@ -65,7 +66,8 @@ async def test_stored_error_text_counts_towards_the_quota_until_it_is_cleared(me
     totals = member.server.tasks.ledger.totals
     async with Client(member.url) as client, client.session() as session:
         await client.tasks.submit([Task(id="t")])
-        before, stream = totals.bytes, aiter(client.tasks.work(session.lease, ["default"], 1))
+        before = totals.bytes
+        stream = aiter(client.tasks.work(session.lease, ["default"], 1))
 
         async def token() -> int:
             while not (attempts := (await anext(stream)).attempts):

@@ -40,7 +40,8 @@ async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
-    exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)  # `set_tracer_provider` cannot be undone
     monkeypatch.setenv("TRACED_APP_WORKER", "1")
@@ -206,7 +207,8 @@ async def test_blocking_consumer_has_a_span_for_each_message(
 async def test_outcome_hook_sees_the_context_of_the_task_hooks(
     member: RunningMember, outcomes: list[AttemptOutcome], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    scope, seen = ContextVar("scope", default=""), {}
+    scope = ContextVar("scope", default="")
+    seen = {}
 
     def own_scope(_: object, attempt: Any) -> Iterator[None]:
         token = scope.set(attempt.id)
@@ -234,8 +236,10 @@ def test_invalid_headers_are_refused(headers: Any) -> None:
         where.using(headers=headers)
 
 
+@pytest.mark.slow
 async def test_hook_and_metrics_get_every_outcome(member: RunningMember, outcomes: list[AttemptOutcome]) -> None:
-    kinds, address = ["completed", "raised", "refused", "cancelled"], f"127.0.0.1:{free_ports(1)[0]}"
+    kinds = ["completed", "raised", "refused", "cancelled"]
+    address = f"127.0.0.1:{free_ports(1)[0]}"
     handles = [await app.submit(misbehave.using(id=kind), kind) for kind in kinds]
     handles += [await app.submit(misbehave.using(id="timed_out", run_timeout=0.05), "timed_out")]
     handles += [await app.submit(killed.using(id="crashed"))]

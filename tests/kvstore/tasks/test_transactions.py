@@ -65,7 +65,8 @@ async def test_a_transaction_fails_if_a_key_that_it_read_has_changed(app):
 @pytest.mark.parametrize("options", [{"id": "order"}, {"unique_key": "order"}])
 async def test_duplicate_submission_is_reported_as_a_duplicate(app, options):
     once = mail.using(**options)
-    first, second = await app.submit(once), await app.submit(once)
+    first = await app.submit(once)
+    second = await app.submit(once)
     assert (first.duplicate, second.duplicate, second.id) == (False, True, first.id)
     for write in (Change.put, Change.increment, lambda *_: None):
         async with app.transaction() as change:
@@ -99,7 +100,8 @@ async def test_txn_with_a_task_is_deduplicated_by_its_idempotency_key(app):
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
 async def test_done_raises_if_a_write_is_rejected_and_skips_a_duplicate_task(app, kind):
-    client, once = app.client, mail.using(unique_key="one")
+    client = app.client
+    once = mail.using(unique_key="one")
     await client.publish("orders", "a cat")
     await app.submit(once)
     async with getattr(client, kind)("reader", topic="orders") as messages:
@@ -174,7 +176,9 @@ def test_conflict_with_a_deleted_range_or_a_nested_txn_raises_immediately():
 
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
 async def test_done_can_submit_to_a_full_queue_and_warns_about_a_reused_task(member, app, kind):
-    client, once, task = app.client, mail.using(unique_key="one"), mail.task()
+    client = app.client
+    once = mail.using(unique_key="one")
+    task = mail.task()
     await client.txn(then=[txn.message("orders", "", key=key) for key in "ab"])
     await app.submit(once)
     await client.tasks.submit([Task(queue="idle", payload=bytes(5000))])
@@ -195,9 +199,12 @@ async def test_done_can_submit_to_a_full_queue_and_warns_about_a_reused_task(mem
 
 
 async def test_ordered_subscription_submits_a_task_whose_unique_key_is_freed_during_done(app, monkeypatch):
-    client, once, submit = app.client, mail.using(unique_key="one"), TaskCalls.submit
+    client = app.client
+    once = mail.using(unique_key="one")
+    submit = TaskCalls.submit
     await client.publish("orders", "a cat")
-    owner, task = await app.submit(once), once.task()
+    owner = await app.submit(once)
+    task = once.task()
 
     async def submit_and_free(*arguments):
         submitted = await submit(*arguments)

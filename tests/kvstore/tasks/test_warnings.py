@@ -45,7 +45,8 @@ async def test_the_stored_id_of_a_follow_up_leads_to_the_task_that_has_its_uniqu
     async def edit_in_step():
         return await step(edit)
 
-    first, functions = await app.submit(mail.using(unique_key="k")), (app.task(edit), edit_in_step)
+    first = await app.submit(mail.using(unique_key="k"))
+    functions = (app.task(edit), edit_in_step)
     async with working(app):
         for function in functions:
             stored = await (await app.submit(function)).result(30)
@@ -135,7 +136,8 @@ async def test_ordinary_events_of_a_worker_are_no_warnings(app):
 
 
 async def test_long_errors_and_progress_texts_are_marked_where_they_are_cut(app):
-    long, shown = "a" + "x" * 5000 + "z", []
+    long = "a" + "x" * 5000 + "z"
+    shown = []
     Attempt("id", 1, shown.append).progress(long)
 
     @app.task(retries=0)
@@ -201,7 +203,8 @@ def test_inline_attempt_with_a_false_condition(condition):
 
 
 async def test_each_attempt_has_its_own_sentry_scope(app, monkeypatch):
-    scope, users = ContextVar("scope"), []
+    scope = ContextVar("scope")
+    users = []
     scope.set([])
     monkeypatch.setitem(sys.modules, "sentry_sdk", SimpleNamespace(isolation_scope=lambda: scope.set([])))
     app.on_outcome(lambda _: users.append(scope.get()))

@@ -261,6 +261,7 @@ async def test_worker_process_exits_without_waiting_for_a_hung_function(member: 
     assert (await handle.info()).state == "waiting"
 
 
+@pytest.mark.slow
 async def test_child_process_crash_fails_only_its_attempt(member: RunningMember) -> None:
     async with working():
         pid = await (await app.submit(in_child, "live")).result(60)

@@ -22,7 +22,8 @@ SEED_SECONDS = 300  # the CPU time limit of one seed
 def _play(seed: int, steps: int, folder: str, results: Connection) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
     resource.setrlimit(resource.RLIMIT_CPU, (SEED_SECONDS, SEED_SECONDS))
-    run, finding = Run(seed, Path(folder)), ""
+    run = Run(seed, Path(folder))
+    finding = ""
     try:
         run.play(steps)
     except Exception as error:
@@ -70,11 +71,13 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--stop", action="store_true", help="stop at the first finding")
     options = parser.parse_args(arguments)
     totals: Counter[str] = Counter()
-    peak, longest = 0, 0.0
+    peak = 0
+    longest = 0.0
     for seed in _seeds(options):
         store, counts, finding, memory, step = play(seed, options.steps)
         totals += counts + Counter(seeds=1, findings=int(bool(finding)))
-        peak, longest = max(peak, memory), max(longest, step)
+        peak = max(peak, memory)
+        longest = max(longest, step)
         if finding:
             print(f"seed {seed} store {store} hash 0 {finding}", flush=True)
             if options.stop:

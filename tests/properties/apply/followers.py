@@ -90,10 +90,13 @@ class Followers:
 
     async def follow(self, entries: list[Entry]) -> None:
         """Apply all the entries on both followers."""
-        rng, steady, erratic = self._rng, self.steady, self.erratic
+        rng = self._rng
+        steady = self.steady
+        erratic = self.erratic
         while entries:
             size = rng.choice([2, 5, 20, 1000])
-            batch, entries = entries[:size], entries[size:]
+            batch = entries[:size]
+            entries = entries[size:]
             for entry in batch:
                 await steady.apply([entry])
             choice = rng.random()
@@ -124,7 +127,8 @@ async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
     }
     with store.view() as view:
         for name, kind in ROWS.items():
-            digest, scan = sha256(), view.scan(kind, schema.after(kind))
+            digest = sha256()
+            scan = view.scan(kind, schema.after(kind))
             while rows := scan.rows(1000):
                 digest.update(b"".join([b"%d %b %d %b" % (len(row), row, len(value), value) for row, value in rows]))
             found[name] = digest.hexdigest()

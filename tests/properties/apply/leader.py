@@ -47,7 +47,8 @@ class Leader:
         )
 
     async def start(self) -> None:
-        env, process = self._env, self._env.loop.root
+        env = self._env
+        process = self._env.loop.root
         rng = env.options.stream("leader")
         self._member = await open_member(self._config, None, store_options(8), lambda: 1)
         # Start at the lowest feature level, like a cluster that an older release created. The first request that needs

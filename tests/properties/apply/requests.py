@@ -170,7 +170,8 @@ class Requests:
         del kept[:-KEPT_MAX]
 
     def _fill(self, message: Message, depth: int) -> None:
-        rng, descriptor = self._rng, message.DESCRIPTOR
+        rng = self._rng
+        descriptor = message.DESCRIPTOR
         message.SetInParent()
         if self._accepted[descriptor] and rng.random() < 0.4:
             message.CopyFrom(rng.choice(self._accepted[descriptor]))
@@ -195,7 +196,8 @@ class Requests:
                 message.on_failure.ClearField(name)
 
     def _set(self, message: Message, field: FieldDescriptor, depth: int) -> None:
-        rng, held = self._rng, getattr(message, field.name)
+        rng = self._rng
+        held = getattr(message, field.name)
         if field.message_type is not None and depth > 4:
             return
         for _ in range(rng.choice([1, 1, 2, 3]) if field.is_repeated else 1):
@@ -214,7 +216,8 @@ class Requests:
             return
         lists = [(part, field) for part in parts for field, _ in part.ListFields() if field.is_repeated]
         nestable = [part for part in parts if _cycle(part.DESCRIPTOR)]
-        room, choice = BYTES_MAX - request.ByteSize(), rng.random()
+        room = BYTES_MAX - request.ByteSize()
+        choice = rng.random()
         if lists and choice < 0.3:
             part, field = rng.choice(lists)
             self._repeat(getattr(part, field.name), rng.choice(COUNTS), room)
@@ -230,7 +233,8 @@ class Requests:
                 _store(part, field, self._extreme(part, field, room))
 
     def _extreme(self, message: Message, field: FieldDescriptor, room: int) -> object:
-        rng, kind = self._rng, _kind(field)
+        rng = self._rng
+        kind = _kind(field)
         if kind not in (str, bytes) or rng.random() < 0.4:
             return rng.choice(EXTREME[kind])
         # Build a long value that is still meaningful, such as a cron line that lists many minutes.
@@ -240,7 +244,8 @@ class Requests:
 
     def _repeat(self, items: list, count: int, room: int) -> None:
         rng = self._rng
-        item, is_distinct = rng.choice(list(items)), rng.random() < 0.4
+        item = rng.choice(list(items))
+        is_distinct = rng.random() < 0.4
         size = item.ByteSize() if isinstance(item, Message) else 8
         for number in range(min(count - len(items), room // (size + 8))):
             items.append(item)

@@ -83,7 +83,8 @@ class Run:
 
     def play(self, steps: int) -> None:
         """Run `steps` rounds of requests. Raise Finding, or any exception that apply raised."""
-        rng, leader = self._rng, self._leader
+        rng = self._rng
+        leader = self._leader
         self._run(leader.start())
         self._run(self._prepare())
         followers = Followers(self._folder, leader.server.store, rng)
@@ -144,7 +145,8 @@ class Run:
 
     async def _call(self, method: MethodDescriptor, requests: list[Message]) -> None:
         path = f"/{method.containing_service.full_name}/{method.name}"
-        encoded, answers = [request.SerializeToString() for request in requests], 0
+        encoded = [request.SerializeToString() for request in requests]
+        answers = 0
 
         def take(response: bytes) -> None:
             nonlocal answers
@@ -183,7 +185,8 @@ class Run:
 
     async def _prepare(self) -> None:
         """Prepare the store. Some seeds enable auth, and some empty stores stay at the lowest feature level."""
-        rng, ask = self._rng, self._ask
+        rng = self._rng
+        ask = self._ask
         # Add a learner that never starts. Its version stays unknown, so the feature level cannot be raised.
         if self.store == "empty" and rng.random() < 0.25:
             await ask("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=["http://old:1"], isLearner=True))
@@ -263,7 +266,8 @@ class Run:
         found: dict[str, dict[str, object]] = {}
 
         async def catch_up() -> None:
-            leader, first = self._leader, followers.steady.store.applied_index + 1
+            leader = self._leader
+            first = followers.steady.store.applied_index + 1
             (await comparable_view(leader.server.store)).close()
             last = leader.server.store.applied_index
             found["the leader"] = await hashes(leader.server.store, leader.server.tasks.ledger)

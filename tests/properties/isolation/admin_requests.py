@@ -118,12 +118,14 @@ def missing_accounts(world: World) -> Iterator[Request]:
 def change(world: World) -> Request:
     """Return a change that only root may make."""
     rng = world.rng
-    name, role = rng.choice(NAMES), rng.choice(NAMES)
+    name = rng.choice(NAMES)
+    role = rng.choice(NAMES)
     if name not in world.users:
         return _add_user(world, name)
     if role not in world.roles:
         return _add_role(world, role)
-    user, queue = world.users[name], rng.choice([*QUEUES, *CONSUMED])
+    user = world.users[name]
+    queue = rng.choice([*QUEUES, *CONSUMED])
     other_role = "root" if user.is_root or world.chance(0.2) else role
     toggle_role = _revoke_role if other_role in user.roles else _grant_role
     pause = TaskSetQueueRequest(name=queue, paused=queue not in world.state.paused and world.chance(0.3))

@@ -24,7 +24,8 @@ def _past_revision(world: World) -> int:
 
 
 def read(world: World, user: User) -> Request:
-    span, revision = _span(world, user), _past_revision(world)
+    span = _span(world, user)
+    revision = _past_revision(world)
     method, message = world.rng.choice(
         [
             ("KV/Range", rpc.RangeRequest(**span, revision=revision, serializable=world.chance(0.5))),
@@ -43,7 +44,8 @@ def digest(world: World, user: User) -> Request:
 
 
 def watch(world: World, user: User) -> Request:
-    span, revision = _span(world, user), _past_revision(world)
+    span = _span(world, user)
+    revision = _past_revision(world)
 
     def may_read() -> bool:
         return user.may_read(span["key"], span["range_end"])
@@ -76,7 +78,8 @@ def delete(world: World, user: User) -> Request:
 
 def txn(world: World, user: User) -> Request:
     """Return a random txn. The user needs the permissions for both branches, whichever is taken."""
-    message, allowed = rpc.TxnRequest(), user.exists
+    message = rpc.TxnRequest()
+    allowed = user.exists
     if world.chance(0.4):
         compare = message.compare.add(**_span(world, user), result=world.rng.choice(rpc.Compare.CompareResult.values()))
         allowed &= user.may_read(compare.key, compare.range_end)
@@ -98,7 +101,8 @@ def _range(world: World, user: User) -> Request:
 def use_ttl(world: World, user: User) -> Request:
     """Return a Keys request, alone or in a txn. Its TTL outlasts the run, so keys change only through users' calls."""
     key = world.pick(world.keys, user.may_write)
-    may_read, may_write = user.may_read(key), user.may_write(key)
+    may_read = user.may_read(key)
+    may_write = user.may_write(key)
     method, message, allowed = world.rng.choice(
         [
             ("Keys/Put", ops.put(key, world.value_for(key), ttl=10**6), may_write),
@@ -162,7 +166,8 @@ def inspect_leases(world: World, user: User) -> Request:
 
 def contend(world: World, user: User) -> Request:
     """Return a Lock or Campaign request. Both write a key for the contender, with the name as its prefix."""
-    name, lease = world.pick(LOCK_NAMES, user.may_write), world.pick_lease(user)
+    name = world.pick(LOCK_NAMES, user.may_write)
+    lease = world.pick_lease(user)
     key = b"%b/%x" % (name, lease)
     allowed = user.may_write(key) and user.may_read(*prefix(name + b"/")) and world.may_use_lease(user, lease)
     if world.chance(0.5):

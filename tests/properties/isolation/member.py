@@ -93,7 +93,9 @@ class Member:
         )
 
     async def start(self) -> None:
-        loop, process, seed = self.loop, self.loop.root, self._seed
+        loop = self.loop
+        process = self.loop.root
+        seed = self._seed
         files = SimFileSystem(SimRng(seed, "files"))
         opened = self._opened = await open_member(
             self._config,
@@ -101,7 +103,8 @@ class Member:
             StoreOptions(clock=lambda: 0, engine=lambda path: MemoryEngine(path, RowsOnDisk().at(path), process)),
             lambda: random.Random(seed).getrandbits(62) | 1,
         )
-        identity, network = opened.identity, Network(draw(seed, 0), loop, Counter())
+        identity = opened.identity
+        network = Network(draw(seed, 0), loop, Counter())
         transport = SimTransport(
             network, process, PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
         )
@@ -162,7 +165,8 @@ class Exchange:
         """Return the responses that have arrived since the previous call of this method."""
         if self._task.done() and not self._task.cancelled():
             self._task.result()  # re-raises any unexpected exception
-        responses, self._responses = self._responses, []
+        responses = self._responses
+        self._responses = []
         return responses
 
     def cancel(self) -> None:

@@ -38,7 +38,8 @@ class Obligations:
                 yield call, f"{call} stays open although its user, password or permission is gone: {request}"
 
     def _tasks(self) -> Iterator[tuple[object, str]]:
-        world, workers = self._world, self._world.workers()
+        world = self._world
+        workers = self._world.workers()
         for id_, status in world.state.tasks.items():
             if is_cluster_queue(status.task.queue):
                 continue  # the member's own worker has no stream
@@ -70,7 +71,8 @@ class Obligations:
         ]
         for lease, stream in self._world.workers().items():
             if lease not in state.leases:
-                stream.may_close, stream.capacity = True, 0
+                stream.may_close = True
+                stream.capacity = 0
             if stream.is_entitled and len(state.held_by(lease)) < stream.capacity:
                 queues = [queue for queue in stream.request.message.queues if queue not in state.paused]
                 for task in waiting:

@@ -35,7 +35,9 @@ def check_response(world: World, call: Call, response: Any) -> None:
 
 def _check_list(world: World, call: Call, response: Any) -> None:
     """Check that a list has exactly what the user may see."""
-    state, user, request = world.state, call.user, call.request.message
+    state = world.state
+    user = call.user
+    request = call.request.message
     listed: list[Any]
     expected: list[Any]
     match call.request.method:

@@ -57,7 +57,8 @@ def uncalled(outcomes: list[Outcome]) -> list[str]:
 
 
 def run(seed: int, steps: int = STEPS) -> Outcome:
-    outcome, loop = Outcome(seed), SimLoop()
+    outcome = Outcome(seed)
+    loop = SimLoop()
     with tempfile.TemporaryDirectory(prefix="isolation-") as folder, _patched(seed), _logged_errors() as logged:
         member = Member(loop, Path(folder), seed, uses_jwt=seed % 4 == 0)
         try:
@@ -148,7 +149,8 @@ class Steps:
 
     async def _call_remaining_methods(self, user: User) -> None:
         """Call the methods that the random steps missed, so that a few seeds cover every method."""
-        world, outcome = self._world, self._outcome
+        world = self._world
+        outcome = self._outcome
         drawn = (make(world, user) for make in _WEIGHTS for _ in range(30))
         for request in chain(admin_requests.survey(world, user), drawn):
             if request.method not in outcome.accepted and request.method not in outcome.refused:
@@ -185,7 +187,8 @@ class Steps:
 
     async def _wait(self, seconds: float = 0) -> None:
         """Advance time in slices of irregular length, so that no timer fires at the exact moment of a call."""
-        rng, loop = self._world.rng, self._member.loop
+        rng = self._world.rng
+        loop = self._member.loop
         end = loop.time() + (seconds or rng.choice([0.3, 0.3, 1, 1, 3, 6]))
         self._logins.clear()
         while loop.time() < end:
@@ -224,7 +227,8 @@ class Steps:
     # One call
 
     async def _make(self, user: User, request: Request, origin: Origin) -> None:
-        world, before = self._world, self._world.state
+        world = self._world
+        before = self._world.state
         call = Call(user, user.password, request, Exchange(self._member, request.method, request.message, origin))
         await self._member.advance()
         error = call.exchange.error
@@ -247,7 +251,8 @@ class Steps:
             self._writes.check_submission(before, call, responses[0])
 
     def _accepted(self, call: Call) -> None:
-        world, request = self._world, call.request
+        world = self._world
+        request = call.request
         if request.on_accepted is not None:
             request.on_accepted()
         if request.method.startswith("Auth/") and call.user is world.root:
@@ -259,7 +264,9 @@ class Steps:
 
     async def _observe(self, user: User | None, new_call: Call | None = None) -> list[Any]:
         """Run all checks, and return the responses of the step's own call."""
-        world, member, before = self._world, self._member, self._world.state
+        world = self._world
+        member = self._member
+        before = self._world.state
         workers = world.workers()
         await member.advance()
         received = {call: call.exchange.take_responses() for call in world.calls}
@@ -313,7 +320,8 @@ class Steps:
                 world.deliveries[id_] += status.attempt > world.deliveries[id_]
 
     def _check_end(self, call: Call, is_new: bool) -> None:
-        world, error = self._world, call.exchange.error
+        world = self._world
+        error = call.exchange.error
         if error is not None:
             reads.check_markers(world, call, error.message.encode())
         if error == UNEXPECTED:

@@ -64,7 +64,8 @@ def _unfinished_group_tasks(world: World) -> list[pb.TaskStatus]:
 
 
 def _new_tasks(world: World, user: User) -> list[pb.Task]:
-    rng, known = world.rng, world.state.tasks
+    rng = world.rng
+    known = world.state.tasks
     waiting = [id_ for id_, status in known.items() if status.state == pb.BLOCKED]
     forgotten = [one.task.then for one in _unfinished_group_tasks(world) if one.task.then not in known]
     kind = rng.choice(["plain", "plain", "named", "named", "coveted", "group", "group", "joining"])
@@ -129,7 +130,8 @@ def work(world: World, user: User) -> Request:
     def on_accepted() -> None:
         world.owners.setdefault(lease, user.name)
         if replaced := world.workers().get(lease):
-            replaced.may_close, replaced.capacity = True, 0
+            replaced.may_close = True
+            replaced.capacity = 0
 
     allowed = may_work() and world.may_name_worker(user, lease) and world.may_use_lease(user, lease)
     held = [status.task.queue for status in world.state.held_by(lease)]
@@ -174,7 +176,8 @@ def complete_many(world: World, user: User) -> Request:
     """
     if not world.attempts:
         return work(world, user)
-    message, endings = pb.TaskCompleteManyRequest(is_ack=world.chance(0.5)), [_ending(world, user) for _ in range(2)]
+    message = pb.TaskCompleteManyRequest(is_ack=world.chance(0.5))
+    endings = [_ending(world, user) for _ in range(2)]
     for attempt, _ in endings:
         result = b"" if message.is_ack else _text_about(world, attempt.task)
         message.attempts.add(id=attempt.task.id, token=attempt.token, result=result)
@@ -214,12 +217,14 @@ def cancel_or_retry(world: World, user: User) -> Request:
         reused = [task.id for task in blocked if task.waits_for == 1]
         outlived = [status.task for status in _unfinished_group_tasks(world) if status.task.then in reused]
         task = world.pick([status.task for status in statuses], lambda task: task in (outlived or blocked))
-        method, message = "Tasks/Cancel", pb.TaskCancelRequest(id=task.id)
+        method = "Tasks/Cancel"
+        message = pb.TaskCancelRequest(id=task.id)
     else:
         task = world.pick(statuses, lambda status: status.state in (pb.FAILED, pb.CANCELLED)).task
         method, message = "Tasks/Retry", pb.TaskRetryRequest(id=task.id)  # type: ignore[assignment]
         if world.chance(0.4):
-            method, message = "Tasks/Cancel", pb.TaskCancelRequest(id=task.id, dismiss=True)
+            method = "Tasks/Cancel"
+            message = pb.TaskCancelRequest(id=task.id, dismiss=True)
     allowed = user.may_write_queue(task.queue)
     is_open_question = allowed and is_subscription(task.queue) and not user.may_see(task)
     return Request(method, message, None if is_open_question or has_namesake(world, task) else allowed)
@@ -278,7 +283,8 @@ def find_schedules(world: World, user: User) -> Request:
 
 
 def change_schedule(world: World, user: User) -> Request:
-    name, owner = world.rng.choice(SCHEDULES), world.rng.choice(["", *OWNERS])
+    name = world.rng.choice(SCHEDULES)
+    owner = world.rng.choice(["", *OWNERS])
     if world.chance(0.3):
         queues = [queue for one, queue in world.state.schedules if one == name and user.may_use_queue(queue)]
         may_remove = user.may_write_queue(queues[0]) if len(queues) == 1 else None if queues else False
@@ -292,7 +298,8 @@ def change_schedule(world: World, user: User) -> Request:
 
 def change_subscription(world: World, user: User) -> Request:
     queue = world.pick(CONSUMED, user.may_write_queue)
-    name, allowed = queue.removeprefix(SUBSCRIPTION_QUEUES), user.may_write_queue(queue)
+    name = queue.removeprefix(SUBSCRIPTION_QUEUES)
+    allowed = user.may_write_queue(queue)
     if world.chance(0.15):
         return Request("Tasks/DeleteSubscription", pb.TaskDeleteSubscriptionRequest(name=name), allowed)
     key, end = world.pick(world.spans, lambda span: user.may_read(*span))
@@ -300,7 +307,8 @@ def change_subscription(world: World, user: User) -> Request:
     if (key, end) == prefix(b"kvstore/topics/news/"):
         source.pattern = "news"
     else:
-        source.key, source.range_end = key, end
+        source.key = key
+        source.range_end = end
     start = max(1, world.state.revision - 5) if world.chance(0.5) else None
     message = pb.TaskSetSubscriptionRequest(
         subscription=source, from_revision=start, only_new=start is None, keep=world.chance(0.2)
@@ -314,7 +322,8 @@ def use_foreign_subscription(world: World, user: User) -> Request:
     if not foreign:
         return change_subscription(world, user)
     name = world.rng.choice(foreign).removeprefix(SUBSCRIPTION_QUEUES)
-    source, place = pb.Subscription(name=name, pattern="news"), {"revision": 2}
+    source = pb.Subscription(name=name, pattern="news")
+    place = {"revision": 2}
     messages = {
         "Tasks/SetOrderedSubscription": pb.TaskSetSubscriptionRequest(subscription=source),
         "Tasks/SkipPruned": pb.TaskSkipPrunedRequest(name=name, after=place),

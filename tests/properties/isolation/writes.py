@@ -106,7 +106,8 @@ class Writes:
 
     def _may_change_task(self, before: State, user: User | None, old: pb.TaskStatus, new: pb.TaskStatus | None) -> bool:
         """Return whether the task's change is legitimate, ignoring changes that the task's group may have caused."""
-        world, state = self._world, None if new is None else new.state
+        world = self._world
+        state = None if new is None else new.state
         may_manage = user is not None and user.may_write_queue(old.task.queue)
         if old.state == pb.BLOCKED:
             return may_manage and state == pb.CANCELLED
@@ -121,7 +122,8 @@ class Writes:
         return is_given_back or user.may_work_on(old.task.queue, before.subscriptions)
 
     def _was_set(self, before: State, queue: str) -> bool:
-        old, new = before.subscriptions.get(queue), self._world.state.subscriptions.get(queue)
+        old = before.subscriptions.get(queue)
+        new = self._world.state.subscriptions.get(queue)
         return old is not None and (new is None or new.id != old.id)
 
     def _check_schedules(self, before: State, user: User | None, ended: list[Call]) -> None:
@@ -150,7 +152,8 @@ class Writes:
 
     def check_submission(self, before: State, call: Call, response: Any) -> None:
         """Check the tasks of an accepted Submit or Complete: an ID is deduplicated only within the same queue."""
-        tasks, is_submit = call.request.message.tasks, call.request.method == "Tasks/Submit"
+        tasks = call.request.message.tasks
+        is_submit = call.request.method == "Tasks/Submit"
         if not tasks or not (response.ids if is_submit else response.completed and not response.repeated):
             return
         if response.repeated and not self._earlier(before, tasks[0]):

@@ -61,10 +61,8 @@ def check(seed, ways=WAYS, *, strict=False):
     """Returns the journal of the first way."""
     rng = random.Random(seed)
     node = generate(rng)
-    signals, cancel_at = (
-        signal_times(node, rng),
-        rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < (0.7 if strict else 0.3)),
-    )
+    signals = signal_times(node, rng)
+    cancel_at = rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < (0.7 if strict else 0.3))
     journals = []
     for way in ways:
         with cache_for(way) as cache:
@@ -168,7 +166,9 @@ class Careless(Interpreter):
     """Has nodes that behave differently in each replay."""
 
     async def planted(self, node):
-        source, replay, step = SOURCES[int(node.seconds)], self.world.starts, self.world.step
+        source = SOURCES[int(node.seconds)]
+        replay = self.world.starts
+        step = self.world.step
         items = [f"{node.label}s{at}" for at in range(3)]
         turn = self.world.attempts % 3  # each process has its own order for a set of strings
         items = items[turn:] + items[:turn]

@@ -204,7 +204,8 @@ class Interpreter:
         return [task.done(), *[await self.run(child) for child in node.children[1:]]]
 
     async def queue(self, node):
-        queue, values = asyncio.Queue(), []
+        queue = asyncio.Queue()
+        values = []
 
         async def consume():
             while True:

@@ -114,13 +114,27 @@ class Durable:
         self.is_strict = strict
         self.compensated = (Exception, asyncio.CancelledError) if strict else Exception  # what a saga catches
         self.seen = 0  # of the last suspension
-        self.signals, self.cancel_at, self.fault, self.cache = signals, cancel_at, fault, cache
+        self.signals = signals
+        self.cancel_at = cancel_at
+        self.fault = fault
+        self.cache = cache
         self.client = self.tasks = self
-        self.entries, self.last, self.token, self.is_stopping = [], {}, 0, False
-        self.calls, self.commits, self.excused, self.in_progress = Counter(), Counter(), Counter(), Counter()
-        self.ends, self.owed, self.problems = {}, set(), []
+        self.entries = []
+        self.last = {}
+        self.token = 0
+        self.is_stopping = False
+        self.calls = Counter()
+        self.commits = Counter()
+        self.excused = Counter()
+        self.in_progress = Counter()
+        self.ends = {}
+        self.owed = set()
+        self.problems = []
         self.run = self.attempt = None
-        self.notified, self.numbers, self.starts, self.unread = asyncio.Event(), count(1), 0, 0
+        self.notified = asyncio.Event()
+        self.numbers = count(1)
+        self.starts = 0
+        self.unread = 0
 
         async def main():
             self.starts += 1
@@ -169,7 +183,8 @@ class Durable:
         return next(self.numbers)
 
     async def work(self, kind, label, *_) -> str:
-        token, seconds = current().token, _step.get()[1]
+        token = current().token
+        seconds = _step.get()[1]
         if token != self.token:
             await asyncio.Event().wait()  # its worker has crashed
         if kind == "flaky" and current().number == 1:
@@ -208,7 +223,8 @@ class Durable:
         return pb.TaskJournalResponse(entries=self.entries[after:], now_ms=int(1000 * self.clock()), seen=self.seen)
 
     async def _append_entry(self, request):
-        entry, label = request.checkpoint.entry, _step.get([""])[0]
+        entry = request.checkpoint.entry
+        label = _step.get([""])[0]
         self.may_crash(request.token, ("before", entry.key, entry.kind))
         if self.last.get(entry.key, 0) != request.checkpoint.after:
             return pb.TaskCompleteResponse(completed=True, repeated=True)
@@ -261,7 +277,8 @@ class Durable:
                 await self.cache.close()
 
     async def next_attempt(self):
-        self.token, self.is_stopping = self.token + 1, False
+        self.token = self.token + 1
+        self.is_stopping = False
         attempt = self.attempt = Attempt("run", 1, lambda _: None, token=self.token, app=self)
         attempt._is_stopping = lambda: self.is_stopping
         attempt._run_cache = None if self.fault(("other worker", self.token)) else self.cache

@@ -75,7 +75,8 @@ class Bench:
         """Process all Readys, and return the messages sent since the last call."""
         while self.raw.has_ready():
             self.save(self.begin())
-        sent, self.sent = self.sent, []
+        sent = self.sent
+        self.sent = []
         return sent
 
     def sent_of(self, kind: type[M]) -> list[M]:

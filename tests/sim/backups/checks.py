@@ -74,7 +74,8 @@ class Checker:
         return partial(self._apply, member.cluster, member.job, self._now(), path, data)
 
     def _apply(self, cluster: Cluster, job: str, requested: float, path: str, data: bytes | None) -> None:
-        env, old = self._env, self._files.pop(path, None)
+        env = self._env
+        old = self._files.pop(path, None)
         env.note("delete" if data is None else "put", path, member=cluster.name)
         if old and old.cluster is not cluster:
             env.complain(f"{cluster.name} has deleted or replaced a file of {old.cluster.name}: {path}")
@@ -120,7 +121,8 @@ class Checker:
 
     def vanish(self) -> None:
         """Delete one, many or all files behind the cluster's back, as a bucket lifecycle rule or a person might."""
-        rng, paths = self._rng, list(self._files)
+        rng = self._rng
+        paths = list(self._files)
         bases = [path for path in paths if self._files[path].kind == "base"]
         some = rng.sample(paths, len(paths) // 4)
         for path in rng.choice([paths[-1:], paths[-3:-2], some[:1], bases[-1:], bases, some, paths]):
@@ -140,13 +142,15 @@ class Checker:
 
     def corrupt(self) -> None:
         """Change a bit in the header or the body of a file. Some time later, the operator verifies the destination."""
-        rng, loop = self._rng, self._env.loop
+        rng = self._rng
+        loop = self._env.loop
         paths = [path for path, file in self._files.items() if file.kind != "alive"]
         bases = [path for path in paths if self._files[path].kind == "base"]
         for path in rng.choice([paths[-1:], paths[-3:-2], bases[-1:], rng.sample(paths, min(len(paths), 1))]):
             self._env.note("corrupt", path)
             self._env.injected["corrupt"] += 1
-            data, seconds = bytearray(self.store.read(path)), rng.log_uniform(0.5, 15)
+            data = bytearray(self.store.read(path))
+            seconds = rng.log_uniform(0.5, 15)
             data[rng.choice([60, -20])] ^= 1
             self.store.write(path, bytes(data))
             self._corrupt[path] = file = self._files.pop(path)
@@ -194,7 +198,8 @@ class Checker:
             cluster.seen_running.append(now)
             _owe(cluster, now - PROMISE, math.inf, f"it was acknowledged {PROMISE:.0f} s before, without faults")
         for member in cluster.serving():
-            shipper, applied = member.server.shipper, member.server.store.current_revision
+            shipper = member.server.shipper
+            applied = member.server.store.current_revision
             if re.match(r"\w+\(", shipper.last_failure):
                 self._env.complain(f"the shipper of {member.name} has raised {shipper.last_failure}")
             if has_audited and cluster.corrupt_found & self._corrupt.keys() and shipper.restorable_time:
@@ -203,7 +208,8 @@ class Checker:
                     self._env.complain(f"{member.name} does not report the corrupt files that were found")
             if cluster.has_unnoticed_loss:
                 continue
-            lag, restorable = shipper.lag_seconds, (shipper.restorable_time - WALL) / SECOND
+            lag = shipper.lag_seconds
+            restorable = (shipper.restorable_time - WALL) / SECOND
             _owe(cluster, restorable - CLOCK_ERROR, math.inf, f"{member.name} reported {restorable:.1f} as restorable")
             if shipper.restorable_time or not lag:  # a lag without a restorable time means that nothing is restorable
                 _owe(cluster, now - lag - CLOCK_ERROR, applied, f"{member.name} reported a lag of {lag:.1f} s")
@@ -247,7 +253,8 @@ class Checker:
 
     def choose_target(self, cluster: Cluster) -> tuple[Target, float]:
         """Return a random restore target (a time or a revision) and its time, usually within the retention period."""
-        rng, end = self._rng, min(cluster.lost, self._now())
+        rng = self._rng
+        end = min(cluster.lost, self._now())
         if rng.chance(0.25):  # the cluster may have been lost by now, or may not ship
             return Target(time=WALL + int(self._now() * SECOND)), self._now()
         moment = end - RETENTION * rng.choice([1, 1, 2]) * rng.random()
@@ -374,7 +381,8 @@ class Checker:
 
         def verify() -> list[str]:
             verifier = Verifier(read_keys(self.key_file), is_deep=False, on_progress=lambda _: None)
-            bucket, catalog = Bucket(self.store.url), read_catalog(self.store.url)
+            bucket = Bucket(self.store.url)
+            catalog = read_catalog(self.store.url)
             for listed in list_backups(bucket):
                 verifier.backup_file(bucket, listed)
             for summary in catalog.timelines:

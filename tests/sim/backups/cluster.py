@@ -221,7 +221,9 @@ class Member:
             self.process.spawn(self._live())
 
     async def _live(self) -> None:
-        cluster, env, process = self.cluster, self.cluster.env, self.process
+        cluster = self.cluster
+        env = self.cluster.env
+        process = self.process
         try:
             options = StoreOptions(clock=lambda: 0)
             self._opened = opened = await open_member(self.config, None, options, before_bootstrap=check_backups)
@@ -258,7 +260,8 @@ class Member:
 
     async def stop(self, seconds: float) -> None:
         """Stop the member gracefully, as SIGTERM does, and restart it after `seconds`."""
-        server, self.server = self.server, None
+        server = self.server
+        self.server = None
         await server.hand_over()
         await server.stop()
         self.restart(seconds)
@@ -274,7 +277,8 @@ class Member:
             return
         self.process.kill()
         self._lives += 1
-        old, self.config = self.config.data_dir, replace(self.config, data_dir=self.folder / str(self._lives))
+        old = self.config.data_dir
+        self.config = replace(self.config, data_dir=self.folder / str(self._lives))
         if self.cluster.lost == math.inf and old.exists():
             shutil.copytree(old, self.config.data_dir, copy_function=_copy_if_present)
         if opened := self._opened:

@@ -68,7 +68,8 @@ class Store:
         rng = self._rng
         kind = rng.choice(FOLDER_FAULTS if self.share else FAULTS)
         calls = rng.choice([["put"], rng.sample(CALLS, rng.choice([1, 2, 4]))])
-        probability, until = rng.choice([0.3, 0.8, 1.0]), self._threads.monotonic() + rng.log_uniform(2, 40)
+        probability = rng.choice([0.3, 0.8, 1.0])
+        until = self._threads.monotonic() + rng.log_uniform(2, 40)
         self._faults.append((kind, calls, probability, until))
         for call in calls:
             self._troubled_until[call] = max(self._troubled_until[call], until)
@@ -105,7 +106,9 @@ class Store:
     def call(self, call: str, deadline: float, effect: Callable[[], Any], size: int = 0) -> Any:
         if self._threads.is_frozen:
             return effect()
-        rng, now, sleep = self._rng, self._threads.monotonic(), self._threads.sleep
+        rng = self._rng
+        now = self._threads.monotonic()
+        sleep = self._threads.sleep
         active = [kind for kind, calls, p, until in self._faults if now < until and call in calls and rng.chance(p)]
         fault = rng.choice(active) if active else ""
         seconds = rng.log_uniform(0.5, 6) + size / 3000 if fault == "slow" else rng.log_uniform(0.005, 0.1)
@@ -115,7 +118,8 @@ class Store:
             self.env.injected[fault] += 1
             self._troubled_until[call] = max(self._troubled_until[call], now + seconds)
         if fault in ("late", "repeat") and call in ("put", "delete"):
-            loop, lands_at = self.env.loop, now + seconds + rng.log_uniform(0.1, LATE_SECONDS)
+            loop = self.env.loop
+            lands_at = now + seconds + rng.log_uniform(0.1, LATE_SECONDS)
             loop.at(int(lands_at * SECOND), effect, context=loop.root.context)
         sleep(seconds / 2)
         result = None if times_out or fault == "forbidden" else effect()

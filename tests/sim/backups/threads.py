@@ -26,7 +26,8 @@ class Threads:
 
     async def run(self, work: Callable[[], Any]) -> Any:
         """Run work in a thread, in place of `in_daemon_thread`. The thread is paused and killed with its process."""
-        result, done = Future[Any](), asyncio.Event()
+        result = Future[Any]()
+        done = asyncio.Event()
 
         def body() -> None:
             try:

@@ -86,14 +86,16 @@ class World(Environment):
         return [cluster for cluster in self.checker.clusters if cluster.lost == math.inf]
 
     async def main(self) -> None:
-        rng, checker = self.rng, self.checker
+        rng = self.rng
+        checker = self.checker
         self._change_key()
         self._start(self._new_cluster())
         weights = {checker.store.begin_fault: 3, self._disturb_member: 4, checker.vanish: 1, self._change_key: 1}
         weights |= {checker.corrupt: 1, self._replace_member: 1, self._unmount: 2}
         self.marks["share"] += checker.store.share is not None
         # Each seed omits some kinds of faults, because one kind could hide the effects of another.
-        faults, mean_seconds = [one for one in weights.items() if rng.chance(0.7)], rng.choice([40, 80, 160])
+        faults = [one for one in weights.items() if rng.chance(0.7)]
+        mean_seconds = rng.choice([40, 80, 160])
         works = [self._watch(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
         works += [self._repeat(mean_seconds / weight, fault) for fault, weight in faults]
         if rng.chance(0.5):
@@ -160,7 +162,8 @@ class World(Environment):
         cluster = rng.choice(self.running() or self.checker.clusters)
         if not (serving := cluster.serving()):
             return
-        member, seconds = rng.choice([cluster.leader() or serving[0], rng.choice(serving)]), rng.log_uniform(0.5, 30)
+        member = rng.choice([cluster.leader() or serving[0], rng.choice(serving)])
+        seconds = rng.log_uniform(0.5, 30)
         kind = rng.choice(["kill", "stop", "pause", *(["partition", "transfer"] if self._size > 1 else [])])
         self.note(kind, f"for {seconds:.1f} s", member=member.name)
         self.injected[kind] += 1
@@ -229,7 +232,8 @@ class World(Environment):
         await asyncio.gather(cluster.write(), self._run_jobs(cluster))
 
     async def _replace_clusters(self) -> None:
-        rng, mean_seconds = self.rng, self.rng.choice([40, 80, 200])
+        rng = self.rng
+        mean_seconds = self.rng.choice([40, 80, 200])
         while True:
             await asyncio.sleep(rng.log_uniform(1, 20))
             if rng.chance(0.8) and any(cluster.origin for cluster in self.running()):
@@ -263,9 +267,12 @@ class World(Environment):
         """Restore the first member, possibly under store faults. Restore the others with the options that it
         printed.
         """
-        rng, checker, new = self.rng, self.checker, self._new_cluster()
+        rng = self.rng
+        checker = self.checker
+        new = self._new_cluster()
         old = rng.choice([checker.clusters[-1], rng.choice(checker.clusters)])
-        target, name = rng.choice([LATEST, checker.choose_target(old)[0]]), rng.choice(["", old.timeline])
+        target = rng.choice([LATEST, checker.choose_target(old)[0]])
+        name = rng.choice(["", old.timeline])
         first, *others = new.members
         self.note("restore", f"{target} {name}", member=new.name)
         owed = old.owed
@@ -311,7 +318,8 @@ class World(Environment):
                 member.job, self._steps_left[member] = job, rng.below(2 * _JOB_STEPS)
                 self.marks["job_retried"] += attempt > 1
                 files = partial(member.config.backup_dir.glob, "kvstore-*.db")
-                before, process = {jobs[file] for file in files()}, member.process
+                before = {jobs[file] for file in files()}
+                process = member.process
                 task = process.spawn(self._run_job(member, attempt))
                 while process.alive and not task.done():
                     await asyncio.wait([task], timeout=1)
@@ -380,7 +388,9 @@ class World(Environment):
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Replace time, threads and the object store, and shorten the intervals that are longer than a run."""
-        threads, flush, delays = self.threads, Engine.flush, self.options.stream("flushes")
+        threads = self.threads
+        flush = Engine.flush
+        delays = self.options.stream("flushes")
 
         async def flush_and_merge(engine: Engine) -> None:
             """Flush and wait for RocksDB's compactions, to make the file count and snapshot durations repeatable."""
@@ -391,7 +401,8 @@ class World(Environment):
             while engine.merges_left:
                 time.sleep(0.001)
 
-        run, names = {"in_daemon_thread": threads.run}, self.options.stream("names")
+        run = {"in_daemon_thread": threads.run}
+        names = self.options.stream("names")
         store = self.checker.store
         replaced = {
             bucket: {"time": threads, "ObjectDriver": lambda _: store, "FolderDriver": store.folder_driver},
@@ -433,7 +444,8 @@ def _run(seed: int, trace: list[str] | None) -> Outcome:
     began = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="sim-", dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
         world = World(seed, Path(folder), trace)
-        loop, checker = world.loop, world.checker
+        loop = world.loop
+        checker = world.checker
         with world.installed():
             try:
                 loop.run_until_complete(world.main())

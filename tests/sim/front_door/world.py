@@ -96,7 +96,8 @@ class World:
     async def call_repeatedly(self) -> None:
         while not self.is_calm:
             await asyncio.sleep(self.random.expovariate(10))
-            before, address = self.seen, self.random.choice(self.addresses)
+            before = self.seen
+            address = self.random.choice(self.addresses)
             with suppress(DeadlineExceeded, *UNAVAILABLE):
                 if self.random.random() < 0.2:
                     read = self.cluster.members[address].read(lambda state: len(state.tokens), timeout=1)
@@ -110,7 +111,8 @@ class World:
 
     async def execute(self, address: str) -> int:
         token = self.tokens = self.tokens + 1
-        key, timeout = self.random.choice(["", str(token)]), self.random.choice([0.003, 0.5, 20])
+        key = self.random.choice(["", str(token)])
+        timeout = self.random.choice([0.003, 0.5, 20])
         while True:
             try:
                 call = self.cluster.members[address].execute(token, timeout=timeout, idempotency_key=key)
@@ -123,7 +125,8 @@ class World:
                 if key:
                     self.outcome.marks["retry with a key"] += 1
                     await asyncio.sleep(0.1)
-                    address, timeout = self.random.choice(self.addresses), 2
+                    address = self.random.choice(self.addresses)
+                    timeout = 2
                     continue
                 if isinstance(error, DeadlineExceeded):
                     self.outcome.marks["outcome unknown" if error.outcome_unknown else "not applied"] += 1
@@ -132,7 +135,8 @@ class World:
             return self.positions[token]
 
     async def inject(self) -> None:
-        cluster, choose = self.cluster, self.random.choice
+        cluster = self.cluster
+        choose = self.random.choice
         leaders = [address for address in self.addresses if cluster.members[address].is_leader]
         victim = choose(choose([leaders, self.addresses]) or self.addresses)
         fault = choose(["crash", "crash all", "stop", "pause", "partition", "one way", "loss", "lost disk"])
@@ -187,7 +191,9 @@ class World:
 
 
 def run(seed: int) -> Outcome:
-    outcome, began, restore = Outcome(seed), time.perf_counter(), Machine.restore
+    outcome = Outcome(seed)
+    began = time.perf_counter()
+    restore = Machine.restore
 
     def counted_restore(machine: Machine, state: bytes) -> None:
         waiting = [call for call in machine._outbox.waiting.values() if not call.outcome.done()]

@@ -57,7 +57,8 @@ def _peace(world: World, rng: SimRng) -> None:
     world.run(NOTICED_SECONDS)
     for member in world.members:
         assert not world.thought_dead(member), f"{world.thought_dead(member)} still take {member} for dead"
-    removed, crashed = world.members[0], world.members[-1]
+    removed = world.members[0]
+    crashed = world.members[-1]
     world.remove(removed)
     world.crash(crashed)
     world.run(NOTICED_SECONDS)

@@ -38,7 +38,8 @@ class Administrator:
 
     async def _one(self) -> None:
         rng = self._rng
-        user, role = f"user{rng.below(_NAMES)}", f"role{rng.below(_NAMES)}"
+        user = f"user{rng.below(_NAMES)}"
+        role = f"role{rng.below(_NAMES)}"
         key = f"key{rng.below(_NAMES)}".encode()
         self._count += 1
         request: Any = rng.choice(

@@ -83,7 +83,8 @@ class Truth:
             self.model.apply(request.keys_expiry)
         # The txn applies even if a submitted task is a duplicate, since duplicates are only skipped.
         elif request.task.submit.HasField("keys_txn"):
-            request, op = type(request)(keys={"request_txn": request.task.submit.keys_txn}), "keys"
+            request = type(request)(keys={"request_txn": request.task.submit.keys_txn})
+            op = "keys"
         if op not in ("put", "delete_range", "txn", "compaction", "keys"):
             return
         before = self.model.revision
@@ -186,7 +187,8 @@ def _bare(response: Any) -> Any:
 def check_reads(operations: list[Asked], truth: Truth) -> list[str]:
     complaints = []
     model = truth.model
-    compacted, model.compacted = model.compacted, 0
+    compacted = model.compacted
+    model.compacted = 0
     hashes: dict[tuple[int, int], Asked] = {}
     for asked in operations:
         if asked.outcome is not Outcome.OK:
@@ -218,12 +220,16 @@ def check_reads(operations: list[Asked], truth: Truth) -> list[str]:
 
 
 def _txn_at(model: Model, request: pb.TxnRequest, revision: int) -> pb.TxnResponse:
-    keys, newest, model.keys, model.revision = model.keys, model.revision, model.past[revision], revision
+    keys = model.keys
+    newest = model.revision
+    model.keys = model.past[revision]
+    model.revision = revision
     model.changes = []
     try:
         return model.txn(request)
     finally:
-        model.keys, model.revision = keys, newest
+        model.keys = keys
+        model.revision = newest
 
 
 def _read_errors(operations: list[Asked]) -> list[str]:

@@ -114,7 +114,8 @@ def shrink(plan: Plan, seconds: float) -> tuple[Plan, float]:
         shorter = chosen(seed, seconds * 0.7, "", ",".join(plan.off), all_features=plan.options.all_features).only(kept)
         if run(shorter).ok:
             break
-        plan, seconds = shorter, seconds * 0.7
+        plan = shorter
+        seconds = seconds * 0.7
     for name in SWITCHES:
         smaller = plan.without(name)
         if smaller.options != plan.options and not run(smaller).ok:

@@ -62,7 +62,8 @@ class Client:
         self._count = 0
 
     async def run(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         kinds = [kind for kind, weight in _KINDS.items() for _ in range(weight)]
         while not world.stopping:
             member = rng.choice(world.members)
@@ -74,7 +75,8 @@ class Client:
             await asyncio.sleep(rng.exponential(mean) / SECOND)
 
     async def one(self, kind: str, member: Member) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         world.begun += 1
         keys = self.epoch_keys()
         key = rng.choice(keys[:-1])
@@ -172,7 +174,8 @@ class Client:
 
     async def update_as_kubernetes(self) -> None:
         """Send compare-and-swap txns as Kubernetes does, in the form that apply's fast path accepts."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         known: dict[bytes, int] = {}  # key: the last mod_revision seen
         while not world.stopping:
             key = LOW + b"objects/%d" % rng.below(KEYS)

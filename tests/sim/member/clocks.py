@@ -28,7 +28,8 @@ def check_times(log: dict[int, Entry], applied_at: dict[int, int], until: int) -
     No timestamp may be ahead of true time. Once a timestamp was correct, no later one may be behind. The first entries
     may be behind, because two initial members whose clocks differ cannot tell which is right, and use the earlier time.
     """
-    time, was_right = 0, False
+    time = 0
+    was_right = False
     for index in sorted(log):
         if index >= until:
             return []

@@ -134,7 +134,8 @@ def _due_soon(world: World) -> bool:
     leader = _leader(world)
     if leader is None or leader.server is None or len(world.members) < 3:
         return False
-    lessor, now = leader.server.leases.lessor, leader.server.now()
+    lessor = leader.server.leases.lessor
+    now = leader.server.now()
     return any(0 < lessor._expiry(lease) - now < _SOON_SECONDS for lease in lessor._leases.values())
 
 

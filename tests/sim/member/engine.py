@@ -101,7 +101,8 @@ class Table:
         return table
 
     def apply(self, batch: MemoryBatch) -> None:
-        keys, values = self.keys, self.values
+        keys = self.keys
+        values = self.values
         for key, high, value in batch.changes:
             if value is not None:
                 if key not in values:
@@ -114,7 +115,8 @@ class Table:
                 if values.pop(key, None) is not None:
                     del keys[bisect_left(keys, key)]
             else:
-                first, end = bisect_left(keys, key), bisect_left(keys, high)
+                first = bisect_left(keys, key)
+                end = bisect_left(keys, high)
                 for gone in keys[first:end]:
                     del values[gone]
                 del keys[first:end]

@@ -141,7 +141,8 @@ class Link:
         self._arrived.setdefault(call.method, []).append(call)
 
     def _hand_over(self) -> None:
-        arrived, self._arrived = self._arrived, {}
+        arrived = self._arrived
+        self._arrived = {}
         for method, calls in arrived.items():
             for call in calls:
                 self.calls[call] = None  # type: ignore[index]
@@ -231,7 +232,8 @@ class SimStream(Stream):
         if self._closed:
             handler.closed()
         elif self._early:
-            early, self._early = self._early, []
+            early = self._early
+            self._early = []
             handler.received(early)
 
     def _read_later(self) -> None:
@@ -249,7 +251,8 @@ class SimStream(Stream):
             return
         if self._queued:
             count = 1 if self.read_delay else len(self._queued)
-            messages, self._queued = self._queued[:count], self._queued[count:]
+            messages = self._queued[:count]
+            self._queued = self._queued[count:]
             self._queued_bytes -= sum(map(len, messages))
             self._receive(messages)
         if self._queued:

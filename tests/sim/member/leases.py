@@ -29,7 +29,8 @@ class Holder:
         self._number = number
 
     async def run(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         count = 0
         while not world.stopping:
             count += 1
@@ -37,7 +38,8 @@ class Holder:
             await asyncio.sleep(rng.random())
 
     async def _hold(self, lease: int) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         asked = self._client.ask(
             "grant", rng.choice(world.members), pb.LeaseGrantRequest(ID=lease, TTL=rng.between(1, 4))
         )

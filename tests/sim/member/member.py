@@ -217,7 +217,10 @@ class Member:
 
     async def stop(self) -> None:
         """Stop as kvstore/member/app.py does after a SIGTERM. Runs as a task of the process."""
-        server, opened, services, process = self.server, self._open, self._services, self.process
+        server = self.server
+        opened = self._open
+        services = self._services
+        process = self.process
         assert server is not None
         assert opened is not None
         assert services is not None
@@ -247,7 +250,8 @@ class Member:
         log = SegmentedStorage(
             _LOG, segment_bytes=options.segment_bytes, cache_bytes=options.cache_bytes, file_system=self._files
         )
-        save, process = log.save, self.process
+        save = log.save
+        process = self.process
         assert process is not None
 
         def timed_save(hard_state: Any, entries: list[Entry], must_sync: bool) -> None:
@@ -305,9 +309,11 @@ class Member:
     # State that the rest of the simulation reads
 
     def note(self, event: str, detail: str = "") -> None:
-        term, log = "-", ""
+        term = "-"
+        log = ""
         if self.server is not None and self.server.node._raw is not None:
-            raw, store = self.server.node._raw, self.server.store
+            raw = self.server.node._raw
+            store = self.server.store
             term = f"{raw.role.name[0]} t{raw.term}"
             log = f"{store.applied_index}/{raw.commit_index}/{raw.raft.log.last_index} r{store.current_revision}"
         self.env.note(event, detail, member=self.name, term=term, log=log)

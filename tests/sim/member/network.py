@@ -276,7 +276,8 @@ class SimTransport(Transport):
         self._inbox.append(message)
 
     def _hand_over(self) -> None:
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         if self._receive is not None:
             self._receive(inbox)
 

@@ -69,9 +69,11 @@ class Phases:
         world = self.world
         structlog.configure(processors=[self.processor], wrapper_class=structlog.BoundLogger)
         raft_log = logging.getLogger("raft")
-        handler, raft_log.propagate = _LogHandler(self), False
+        handler = _LogHandler(self)
+        raft_log.propagate = False
         raft_log.addHandler(handler)
-        level, raft_log.level = raft_log.level, logging.INFO if world.tracing else logging.ERROR
+        level = raft_log.level
+        raft_log.level = logging.INFO if world.tracing else logging.ERROR
         asyncio.set_event_loop(world.loop)
         try:
             with PeerPorts(world).installed(), _big_deletes(world):
@@ -83,7 +85,8 @@ class Phases:
             with capture_logs():  # hides Python 3.11's errors about async generators that are still running
                 world.loop.bury()
             raft_log.removeHandler(handler)
-            raft_log.propagate, raft_log.level = True, level
+            raft_log.propagate = True
+            raft_log.level = level
             structlog.reset_defaults()
 
     async def _main(self) -> None:
@@ -168,7 +171,9 @@ class Phases:
                 member.start()
             elif member.process.paused:
                 member.process.resume()
-            member.fail_next, member.cut_next, member.slow_until = False, 0, 0
+            member.fail_next = False
+            member.cut_next = 0
+            member.slow_until = 0
         world.network.calm([])
         world.note("calm", "core " + " ".join([member.name for member in core]))
         election = world.options.election_timeout / SECOND * 1.5  # with a margin, because clocks may run slowly
@@ -272,7 +277,8 @@ class Phases:
     async def _compare(self, member: Member, truth: checks.Truth) -> None:
         world = self.world
         assert member.server is not None
-        store, model = member.server.store, truth.model
+        store = member.server.store
+        model = truth.model
         if store.live.keys != live_bytes(store):
             world.complain(f"{member.name} counts {store.live.keys} live bytes, its rows have {live_bytes(store)}")
         with store.view() as view:

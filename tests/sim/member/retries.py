@@ -34,7 +34,8 @@ class Retrier:
         self._is_time_steady = world.options.is_time_steady
 
     async def run(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         while not world.stopping:
             await asyncio.sleep(rng.exponential(2 * world.options.think) / SECOND)
             if self._finished and rng.chance(0.4):
@@ -45,7 +46,9 @@ class Retrier:
                 await self._write(FeaturesResponse.FromString(answer).log_time_ms)
 
     async def _write(self, time_ms: int) -> None:
-        world, rng, client = self._world, self._rng, self._client
+        world = self._world
+        rng = self._rng
+        client = self._client
         request = pb.PutRequest(key=rng.choice(client.epoch_keys()), value=client.value(), prev_kv=rng.chance(0.5))
         asked = client.ask("put", rng.choice(world.members), request)
         asked.wrote = {request.key: request.value}
@@ -60,7 +63,8 @@ class Retrier:
             await asyncio.sleep(BACKOFF_SECONDS)
             if world.stopping or asked.error == KEY_OUT_OF_TIME:
                 return
-            asked.member, asked.error = rng.choice(world.members).name, None
+            asked.member = rng.choice(world.members).name
+            asked.error = None
         if request.prev_kv:
             asked.saw = {request.key: KeyState.of(response.prev_kv) if response.HasField("prev_kv") else None}
         self._finished.append(asked)

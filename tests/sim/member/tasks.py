@@ -113,7 +113,8 @@ class Crew:
         """Return whether all changes have been consumed, according to a running member."""
         for member in self._world.members:
             if member.server is not None:
-                ledger, newest = member.server.tasks.ledger, member.server.store.current_revision
+                ledger = member.server.tasks.ledger
+                newest = member.server.store.current_revision
                 if self._world.options.topics:
                     rows = filter(None, map(member.server.store.get_latest, _CONSUMED))
                     newest = max([KeyValue.FromString(row).mod_revision for row in rows], default=0)
@@ -168,7 +169,8 @@ class Crew:
                 await self._ask("/kvstore.v1.Quotas/Set", quota_pb2.SetQuotaRequest(**quota))
 
     async def _publish(self, number: int) -> None:
-        world, rng = self._world, self._world.options.stream(f"publisher {number}")
+        world = self._world
+        rng = self._world.options.stream(f"publisher {number}")
         client = Client(world, 300 + number)
         while not world.stopping:
             request = rpc_pb2.PutRequest(key=rng.choice([*_CONSUMED, *_IGNORED]), value=client.value())
@@ -176,7 +178,8 @@ class Crew:
             await asyncio.sleep(rng.exponential(SECOND // 5) / SECOND)
 
     async def _submit(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         while not world.stopping:
             id_ = f"t{len(self._logs)}"
             log = self._logs[id_] = TaskLog()
@@ -194,7 +197,8 @@ class Crew:
             await asyncio.sleep(rng.exponential(SECOND // 10) / SECOND)
 
     async def _schedule(self) -> None:
-        world, rng = self._world, self._world.options.stream("schedule")
+        world = self._world
+        rng = self._world.options.stream("schedule")
         schedule = pb.TaskSchedule(name="beat", every_ms=1000, task=pb.Task(queue="idle"))
         while not world.stopping:
             await self._ask(_SET_SCHEDULE, pb.TaskSetScheduleRequest(schedule=schedule))
@@ -205,7 +209,8 @@ class Crew:
             await asyncio.sleep(0.1)
         # Imitate a member of an earlier release. It computes a schedule's next time from its own wall clock, which may
         # be far behind.
-        schedule.name, schedule.next_ms = "late", 1000
+        schedule.name = "late"
+        schedule.next_ms = 1000
         command = pb.TaskCommand(set_schedule={"schedule": schedule}).SerializeToString()
         while (late := self._stored("late")) is None or not late.last_id:
             for member in world.members:
@@ -247,7 +252,8 @@ class Crew:
 
     async def _live(self, lease: int) -> None:
         """Run one worker until it dies or its lease expires."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         log = LeaseLog(lease, TTL, world.loop.now / SECOND)
         dies = world.loop.now + int(rng.between(1, 8) * SECOND)
         running: list[asyncio.Future[None]] = []
@@ -299,7 +305,8 @@ class Crew:
     async def _do(self, attempt: pb.TaskAttempt) -> None:
         rng = self._rng
         await asyncio.sleep(rng.exponential(SECOND // 10) / SECOND)
-        id_, token = attempt.task.id, attempt.token
+        id_ = attempt.task.id
+        token = attempt.token
         if rng.chance(0.1):
             given_up = pb.TaskFailRequest(id=id_, token=token, is_released=rng.chance(0.5))
             while await self._ask(_FAIL, given_up) is None:

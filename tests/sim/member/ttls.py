@@ -46,8 +46,10 @@ class TtlUser:
 
     def _request(self) -> Any:
         rng = self._rng
-        key, other = rng.choice(_KEYS[:2]), rng.choice(_KEYS[2:])
-        ttl, is_missing = rng.choice([0.01, 0.05, 0.2, 1.0]), [txn.version(other).equals(0)]
+        key = rng.choice(_KEYS[:2])
+        other = rng.choice(_KEYS[2:])
+        ttl = rng.choice([0.01, 0.05, 0.2, 1.0])
+        is_missing = [txn.version(other).equals(0)]
         return rng.choice(
             [
                 *[txn.increment(key, maximum=4, ttl=ttl)] * 3,
@@ -68,7 +70,8 @@ class TtlUser:
 
     async def _send(self, request: Any) -> Any:
         """Send a write. Writes outside etcd's KV service often get an idempotency key, and are then retried."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         service, method, answer = _METHODS[type(request)]
         asked = self._client.ask("ttl", rng.choice(world.members), request)
         repeats = service != "KV" and self._is_time_steady and rng.chance(0.5)
@@ -81,14 +84,18 @@ class TtlUser:
             await asyncio.sleep(BACKOFF_SECONDS)
             if is_refused or world.stopping or not repeats:
                 break
-            asked.member, asked.error, has_failed = rng.choice(world.members).name, None, True
+            asked.member = rng.choice(world.members).name
+            asked.error = None
+            has_failed = True
         return response
 
     async def check_bound(self) -> None:
-        world, count = self._world, 0
+        world = self._world
+        count = 0
         while self._is_time_steady and not world.stopping:
             count += 1
-            key, ttl = LOW + b"ttl/once/%d" % count, self._rng.choice([0.1, 1.0])
+            key = LOW + b"ttl/once/%d" % count
+            ttl = self._rng.choice([0.1, 1.0])
             if await self._send(txn.put(key, "v", ttl=ttl)) is None:
                 continue
             seconds = ttl + EXPIRY_GRACE_NS / SECOND + _SKEW_SECONDS

@@ -31,7 +31,8 @@ class Watcher:
 
     async def run(self) -> None:
         """Keep watching until the final revision is known and the main watch has delivered all events up to it."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         while not self._is_done():
             member = rng.choice(world.members)
             if member.link is not None and member.serves:
@@ -43,7 +44,9 @@ class Watcher:
         return final is not None and self._next > final
 
     async def _watch(self, name: str) -> None:
-        world, rng, loop = self._world, self._rng, self._world.loop
+        world = self._world
+        rng = self._rng
+        loop = self._world.loop
         link = world.by_name[name].link
         assert link is not None
         self._logs = {}

@@ -83,7 +83,8 @@ class World(Environment):
     def _observe(self, member: Member, server: KvServer) -> None:
         """Hook into a member's server, to check invariants and set coverage marks."""
         machine = server.node._state_machine
-        apply, applied = machine.apply, server.applied
+        apply = machine.apply
+        applied = server.applied
 
         async def observed_apply(entries: list[Entry]) -> None:
             for entry in entries:
@@ -110,7 +111,8 @@ class World(Environment):
             server.leases.changed(changes)
 
         machine._applier._lease_sink = observed_leases
-        hub, cut = server.hub, server.hub._cut
+        hub = server.hub
+        cut = server.hub._cut
 
         def observed_cut(watcher: Any, next_revision: int) -> None:
             self.mark("watch_cut")

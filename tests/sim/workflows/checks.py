@@ -81,7 +81,9 @@ class Records:
         self, request: pb.TaskCompleteRequest, response: pb.TaskCompleteResponse, *, was_replaced: bool
     ) -> None:
         """`was_replaced` says whether a later attempt had been assigned when the request was sent."""
-        id_, token, entry = request.id, request.token, request.checkpoint.entry
+        id_ = request.id
+        token = request.token
+        entry = request.checkpoint.entry
         if response.repeated:
             self.mark("repeated_checkpoint")
         elif not response.completed:

@@ -33,7 +33,8 @@ class WorkflowPhases(Phases):
             super().run()
 
     async def _main(self) -> None:
-        world, records = self.world, self._records
+        world = self.world
+        records = self._records
         for member in world.members:
             member.start()
         programs = Programs(records)
@@ -69,6 +70,8 @@ class WorkflowPhases(Phases):
                 member.start()
             elif member.process.paused:
                 member.process.resume()
-            member.fail_next, member.cut_next, member.slow_until = False, 0, 0
+            member.fail_next = False
+            member.cut_next = 0
+            member.slow_until = 0
         world.network.calm([])
         world.note("calm")

@@ -24,7 +24,8 @@ step: Final = wf.step.using(retries=math.inf, backoff=0.05, backoff_max=0.2)
 @contextmanager
 def seeded(rng: SimRng) -> Iterator[None]:
     """Make the ids of children and the engine's jitter depend only on the seed."""
-    state, numbers = random.getstate(), count(1)
+    state = random.getstate()
+    numbers = count(1)
     random.seed(rng.random())
     try:
         with patch("kvstore.tasks.function.new_id", lambda: f"child{next(numbers)}"):
@@ -116,7 +117,8 @@ class Programs:
     # Steps
 
     async def _work(self, kind: str, label: str) -> str:
-        attempt, records = current(), self._records
+        attempt = current()
+        records = self._records
         records.step_called(label, attempt.idempotency_key)
         attempt.increment(COUNTERS + label)
         if kind == "slow":

@@ -15,7 +15,8 @@ from tests.sim.workflows.scripts import Script
 
 
 async def use(records: Records, programs: Programs, script: Script) -> None:
-    options, id_ = records.world.options, script.id
+    options = records.world.options
+    id_ = script.id
     rng = options.stream(f"user {id_}")
     connection = Connection(records, rng)
 

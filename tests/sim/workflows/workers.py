@@ -39,7 +39,8 @@ class Worker:
         self._running: dict[int, str] = {}  # by fencing token: the task's id
 
     async def run(self) -> None:
-        world, rng = self._world, self._world.options.stream(f"faults of {self._name}")
+        world = self._world
+        rng = self._world.options.stream(f"faults of {self._name}")
         process = self._start()
         while True:
             await asyncio.sleep(rng.exponential(4 * SECOND) / SECOND)
@@ -82,7 +83,8 @@ class Worker:
 
     async def _hold(self, process: Process, lease: LeaseLog) -> None:
         """Take attempts until the lease has expired."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         hello = pb.TaskWorkRequest(worker=lease.id, capacity=CAPACITY).SerializeToString()
         stream = None
         while True:
@@ -104,7 +106,8 @@ class Worker:
                     process.spawn(self._attempt(assigned))
 
     async def _attempt(self, assigned: pb.TaskAttempt) -> None:
-        task, token = assigned.task, assigned.token
+        task = assigned.task
+        token = assigned.token
         self._running[token] = task.id
         attempt = Attempt(task.id, assigned.number, lambda _: None, token=token, app=self._connection)
         outcome = await Call(self._app, self._app.functions[task.name], attempt, task.payload, ()).run_async()

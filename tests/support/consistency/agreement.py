@@ -52,7 +52,8 @@ def common_history(cluster: Cluster) -> tuple[list[kv_pb2.Event], int]:
 
     def histories() -> list[list[kv_pb2.Event]] | None:
         """Return each member's history, or None if a write arrived meanwhile or has not reached all members yet."""
-        before, firsts = hashes(), first_revisions()
+        before = hashes()
+        firsts = first_revisions()
         found = [changes_of(member) for member in cluster.members]
         return found if len(before) == len(firsts) == 1 and (hashes(), first_revisions()) == (before, firsts) else None
 

@@ -49,7 +49,8 @@ class Truth:
             self.complaints.append(f"revisions without a change: {missing[:5]}")
 
     def _add(self, event: kv_pb2.Event) -> None:
-        key, revision = event.kv.key, event.kv.mod_revision
+        key = event.kv.key
+        revision = event.kv.mod_revision
         deleted = event.type == kv_pb2.Event.DELETE
         revisions, states = self._states.setdefault(key, ([], []))
         before = states[-1] if states else None
@@ -331,7 +332,8 @@ def _check_watch(session: WatchSession, truth: Truth, compacted: int) -> list[st
                 complaints.append(f"{who}: progress {response.revision} after {told}, {len(missed)} events not told")
             told = max(told, response.revision)
             continue
-        first, last = response.events[0].kv.mod_revision, response.events[-1].kv.mod_revision
+        first = response.events[0].kv.mod_revision
+        last = response.events[-1].kv.mod_revision
         if first <= told:
             complaints.append(f"{who}: {first} after {told}")
         if response.revision < last:

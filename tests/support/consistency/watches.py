@@ -92,8 +92,10 @@ def check_watch_log(log: WatchLog, truth: Told, compacted: int) -> list[str]:
         gathered += response.events
         if response.fragment:
             continue
-        events, gathered = gathered, []
-        first, last = events[0].kv.mod_revision, events[-1].kv.mod_revision
+        events = gathered
+        gathered = []
+        first = events[0].kv.mod_revision
+        last = events[-1].kv.mod_revision
         if first <= told:
             complaints.append(f"{who}: {first} after {told}")
         if response.header.revision < last:
@@ -107,7 +109,8 @@ def check_watch_log(log: WatchLog, truth: Told, compacted: int) -> list[str]:
 
 def _expected(log: WatchLog, truth: Told, first: int, last: int) -> list[kv_pb2.Event]:
     request = log.request
-    low, high = request.key, request.range_end or request.key + b"\0"
+    low = request.key
+    high = request.range_end or request.key + b"\0"
     no_put = pb.WatchCreateRequest.NOPUT in request.filters
     no_delete = pb.WatchCreateRequest.NODELETE in request.filters
     return [

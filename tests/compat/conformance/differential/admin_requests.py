@@ -85,7 +85,10 @@ class MaintenanceRequests:
         )
 
     def downgrade(self) -> pb.DowngradeRequest:
-        validate, enable, cancel, unknown = 0, 1, 2, 5
+        validate = 0
+        enable = 1
+        cancel = 2
+        unknown = 5
         action = self._draw.enum([*[validate] * 6, enable, enable, cancel, cancel, unknown])
         return pb.DowngradeRequest(action=action, version=self._draw.pick(VERSIONS))
 

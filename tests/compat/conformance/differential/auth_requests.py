@@ -99,7 +99,8 @@ class AuthRequests:
         return pb.AuthRoleDeleteRequest(role=self._role())
 
     def role_grant_permission(self) -> Message:
-        draw, role = self._draw, self._role()
+        draw = self._draw
+        role = self._role()
         if draw.chance(0.05):
             return pb.AuthRoleGrantPermissionRequest(name=role)
         request = self._granted(role)

@@ -107,9 +107,13 @@ class Generator:
         self._members = members
         self._kv = kv = KvRequests(draw)
         self._leased = leased = KvRequests(draw, leases=0.5)
-        self._auth, self._lock_auth = AuthRequests(draw), AuthRequests(draw, LOCK_RANGES)
-        self._locks, self._users_locks = LockRequests(draw), LockRequests(draw, ONE_NAME)
-        lease, cluster, maintenance = LeaseRequests(draw), ClusterRequests(draw), MaintenanceRequests(draw)
+        self._auth = AuthRequests(draw)
+        self._lock_auth = AuthRequests(draw, LOCK_RANGES)
+        self._locks = LockRequests(draw)
+        self._users_locks = LockRequests(draw, ONE_NAME)
+        lease = LeaseRequests(draw)
+        cluster = ClusterRequests(draw)
+        maintenance = MaintenanceRequests(draw)
         self._makers: dict[str, Callable[[], Message]] = {
             **{"Range": kv.range, "RangeStream": kv.streamed, "Put": kv.put, "DeleteRange": kv.delete, "Txn": kv.txn},
             **{"Compact": kv.compact, WATCH: kv.watch, SYNC: pb.WatchProgressRequest},
@@ -174,7 +178,8 @@ class Generator:
 
     def _big_case(self) -> Case:
         """Return a case with requests near the size limit, and a watch that must fragment its responses."""
-        draw, kv = self._draw, self._kv
+        draw = self._draw
+        kv = self._kv
         steps = [Step(WATCH, kv.create(b"\0", b"\0", fragment=True)), Step(WATCH, kv.create(b"\0", b"\0"))]
         for _ in range(draw.number(2, 5)):
             size = draw.pick([SIZE_MAX // 3, SIZE_MAX // 2, SIZE_MAX - 4096, SIZE_MAX + 1, SIZE_MAX + 4096])
@@ -190,7 +195,8 @@ class Generator:
 
     def _expiry_case(self) -> Case:
         """Return a case that waits for a lease to expire, so that no result depends on timing."""
-        draw, lease = self._draw, draw_lease(self._draw)
+        draw = self._draw
+        lease = draw_lease(self._draw)
         steps = [
             Step(WATCH, self._kv.create(b"\0", b"\0")),
             Step("LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=draw.pick(SHORT_TTLS))),

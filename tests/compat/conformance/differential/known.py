@@ -96,12 +96,14 @@ def _same_in_another_order(seen: Seen) -> bool:
 
     A limit applies after sorting, so with a limit the keys themselves may differ, but not their number.
     """
-    etcd, ours = seen.etcd.splitlines(), seen.ours.splitlines()
+    etcd = seen.etcd.splitlines()
+    ours = seen.ours.splitlines()
     return sorted(etcd) == sorted(ours) or ("limit" in str(seen.message) and _without_keys(etcd) == _without_keys(ours))
 
 
 def _without_keys(lines: list[str]) -> list[str]:
-    kept, depth = [], 0
+    kept = []
+    depth = 0
     for line in map(str.strip, lines):
         if depth or line == "kvs {":
             depth += line.endswith("{") - (line == "}")

@@ -74,7 +74,8 @@ class LockRequests:
         return self._draw.pick([b"", b"1", b"2"])
 
     def _leader(self) -> pb_election.LeaderKey:
-        name, lease = self._name(), self._lease()
+        name = self._name()
+        lease = self._lease()
         revision = self._draw.pick([LEADER, LEADER, LEADER, BASE + 1, BASE + 2, BASE + 3, 0])
         key = self.key() if self._draw.chance(0.1) else b"%b/%x" % (name, lease)
         return pb_election.LeaderKey(name=name, key=key, rev=revision, lease=lease)

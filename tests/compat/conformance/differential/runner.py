@@ -146,7 +146,8 @@ class _Run:
                 time.sleep(0.02)
 
     def _compare(self, step: Step, etcd: Answer, ours: Answer) -> None:
-        play, coverage = self._play, self._play.coverage
+        play = self._play
+        coverage = self._play.coverage
         for answer, names in zip((etcd, ours), play.names, strict=True):
             if isinstance(answer, Message):
                 _learn(step, answer, names)

@@ -29,7 +29,8 @@ def shrink(case: Case, fails: Fails, tries_max: int = 400, seconds_max: float = 
         for candidates in (_shorter, _simpler):
             found = _first(candidates(case), accepted)
             while found is not None:
-                case, changed = found, True
+                case = found
+                changed = True
                 found = _first(candidates(case), accepted)
     return case
 

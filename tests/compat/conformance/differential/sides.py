@@ -253,7 +253,8 @@ class WatchSide:
         if not response.events:
             self.replies.append(response)
             return
-        watch_id, last = response.watch_id, self._last.get(response.watch_id, 0)
+        watch_id = response.watch_id
+        last = self._last.get(response.watch_id, 0)
         if response.created or response.canceled or response.compact_revision:
             self.faults.append(f"events in a reply: {text(response)}")
         for event in response.events:

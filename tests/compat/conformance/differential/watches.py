@@ -79,7 +79,8 @@ class _Watcher:
     next_revision: int
 
     def wants(self, event: Event) -> bool:
-        low, high = self.request.key or b"\0", self.request.range_end
+        low = self.request.key or b"\0"
+        high = self.request.range_end
         key = event.kv.key
         inside = key == low if not high else key >= low and (high == b"\0" or key < high)
         return (
@@ -122,7 +123,8 @@ class Stream:
             self._exchange(request, 0)
 
     def _create(self, request: pb.WatchRequest) -> None:
-        create, play = request.create_request, self._play
+        create = request.create_request
+        play = self._play
         start = create.start_revision
         if create.watch_id in self._ended or (create.watch_id and 0 < start < play.compact_revision):
             play.coverage.excused["ended id"] += 1
@@ -158,7 +160,8 @@ class Stream:
 
     def _ours_alone(self, request: pb.WatchRequest) -> Answer | None:
         """Send the request to kvstore only, on a new stream, and return the first reply."""
-        play, names = self._play, self._play.names[1]
+        play = self._play
+        names = self._play.names[1]
         watch = play.sides[1].open_watch(play.changed, names, self._opened_by.client, names.metadata(self._opened_by))
         watch.send(request)
         with play.changed:
@@ -183,7 +186,8 @@ class Stream:
         self._play.coverage.count(f"Watch {kind.removesuffix('_request')}")
 
     def _compare_replies(self, request: object) -> None:
-        owed, changed = self._replies, self._play.changed
+        owed = self._replies
+        changed = self._play.changed
         with changed:
             changed.wait_for(lambda: len(self._etcd.replies) >= owed and len(self._ours.replies) >= owed, REPLY_SECONDS)
             since = max(owed - 1, 0)
@@ -194,7 +198,8 @@ class Stream:
     def sync(self) -> None:
         """Wait until every watch has received its expected events, and compare them between the servers."""
         self._witness.wait()
-        changed, sides = self._play.changed, (self._etcd, self._ours)
+        changed = self._play.changed
+        sides = (self._etcd, self._ours)
         with changed:
             for watch_id, watcher in self._live.items():
                 self._owed[watch_id] += sum(watcher.wants(event) for event in self._witness.events)
@@ -207,7 +212,8 @@ class Stream:
                 ]
                 expect(_texts(events[0]), _texts(events[1]), f"watch {watch_id}")
                 if len(events[0]) != self._owed[watch_id]:
-                    got, there = _texts(events[0]), _texts(self._witness.events)
+                    got = _texts(events[0])
+                    there = _texts(self._witness.events)
                     raise Difference(f"watch {watch_id} is owed {self._owed[watch_id]}\n-- got\n{got}\n-- of\n{there}")
             expect(_texts(self._etcd.replies), _texts(self._ours.replies), "the watch stream")
             for side in sides:

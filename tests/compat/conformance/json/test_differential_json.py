@@ -97,7 +97,8 @@ def test_responses_to_random_requests_match_etcd(
     skipped: Counter[str] = Counter()
     for number in range(REQUESTS[request.node.callspec.params["sides"]]):
         sent = generator.request()
-        theirs, answer = etcd.ask(sent), ours.ask(sent)
+        theirs = etcd.ask(sent)
+        answer = ours.ask(sent)
         asked[sent.path.partition("?")[0]] += 1
         if comparable(theirs) != comparable(answer):
             why = known(sent, theirs, answer)

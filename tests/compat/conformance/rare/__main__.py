@@ -22,7 +22,10 @@ def main() -> int:
     options = parser.parse_args()
     commit = record.commit() if options.record else ""
     begin = time.monotonic()
-    whole, differences, played, missed = Coverage(), 0, 0, 0
+    whole = Coverage()
+    differences = 0
+    played = 0
+    missed = 0
     for scenario in SCENARIOS:
         if options.only not in scenario.name:
             continue

@@ -45,7 +45,8 @@ class Scenario:
             self._tell(etcd)
         with a_side(folder / "ours", "", self.size, flags) as ours:
             self._tell(ours)
-        coverage, differences = Coverage(), []
+        coverage = Coverage()
+        differences = []
         for theirs, line in zip(etcd.lines, ours.lines, strict=True):
             assert theirs.call == line.call, (theirs, line)
             coverage.count(theirs.call)

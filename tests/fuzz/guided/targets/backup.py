@@ -28,7 +28,9 @@ MODULES = (
 )
 WORDS = (b"9" * 20, b"[" * 64, b"\\ud800", b"\\n", b"../", b"null", b"1e9", b"-", b"\x02\x00\x10\x00" * 16)
 
-IS_PART, COMPRESS, ENCRYPT = 1, 2, 4
+IS_PART = 1
+COMPRESS = 2
+ENCRYPT = 4
 KEY = bytes(32)
 PART = timeline.Part(last=2, first=1, data_bytes=5, time=9)
 
@@ -81,7 +83,8 @@ def _file(flags: int, header: bytes, body: bytes) -> bytes:
     if flags & ENCRYPT:
         encryptor = Cobblestone256Encryptor(KEY, first_line + header)
         body = encryptor.update(body) + encryptor.finalize()
-    file, checksum = bytearray(first_line), xxh3_64_intdigest(first_line)
+    file = bytearray(first_line)
+    checksum = xxh3_64_intdigest(first_line)
     for block in (header, *chunks(body, 200), b""):
         checksum = xxh3_64_intdigest(block, checksum)
         file += codec._BLOCK_HEAD.pack(len(block), checksum) + block

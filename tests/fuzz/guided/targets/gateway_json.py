@@ -41,7 +41,8 @@ def _example(kind: Any, depth: int) -> dict[str, Any]:
 
 
 def check(data: bytes) -> bool:
-    kind, body = KINDS[int.from_bytes(data[:1]) % len(KINDS)], data[1:]
+    kind = KINDS[int.from_bytes(data[:1]) % len(KINDS)]
+    body = data[1:]
     assert _documents([body]) == _documents(chunks(body, 1 + len(body) % 7))
     try:
         message = parse(kind, body)

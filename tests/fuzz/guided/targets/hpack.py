@@ -25,7 +25,8 @@ def seeds() -> list[bytes]:
         [*REQUEST, (TIMEOUT, b"%dS" % (number // 2)), (IDEMPOTENCY_HEADER, b"k%d" % number)] for number in range(4)
     ]
     other = [*REQUEST, (b"token", b"t" * 60), (b"content-length", b"12"), (b"te", b"trailers")]
-    indexing, small = hpack.Encoder(), hpack.Encoder()
+    indexing = hpack.Encoder()
+    small = hpack.Encoder()
     small.header_table_size = 100
     return [
         CUT.join(encode(headers) for headers in [*calls, other, other]),

@@ -53,7 +53,8 @@ def head(start: bytes, *headers: bytes) -> bytes:
 
 
 def seeds() -> list[bytes]:
-    put, watch = b'{"key": "YQ==", "lease": "7"}', b'{"create_request": {"key": "YQ"}}'
+    put = b'{"key": "YQ==", "lease": "7"}'
+    watch = b'{"create_request": {"key": "YQ"}}'
     chunked = [b"%x\r\n%b\r\n" % (len(part), part) for part in (watch[:9], watch[9:] + watch, b"")]
     return [
         head(b"POST /v3/kv/put", LENGTH, *HEADERS[:5]) + put + CUT + head(b"GET /ui/"),

@@ -49,7 +49,8 @@ def seeds() -> list[bytes]:
         return encode([*start, (b"content-type", b"application/grpc"), *more])
 
     call = request(b"/s/Call", (b"grpc-timeout", b"9S"), (b"a-bin", b"YQ"), (b"client-api-version", b"3.7"))
-    chat, hello = request(b"/s/Chat", (b"grpc-encoding", b"gzip")), framing.frame(b"hello")
+    chat = request(b"/s/Chat", (b"grpc-encoding", b"gzip"))
+    hello = framing.frame(b"hello")
     sessions = [
         [(HEADERS, END_HEADERS, 1, call), (DATA, END_STREAM, 1, hello), (frames.PING, 0, 0, BANDWIDTH_PING)],
         [
@@ -128,7 +129,8 @@ def _echo(calls: list[Call]) -> None:
 
 
 async def _serve(reads: list[bytes]) -> bytes:
-    responses, uploads = ResponseBudget(100_000), ResponseBudget(2000)
+    responses = ResponseBudget(100_000)
+    uploads = ResponseBudget(2000)
     server = NativeServer(_options(responses=responses, uploads=uploads))
     server.add_calls("/s/Call", _echo)
     server.add_stream("/s/Chat", partial(Responder, bytes))
@@ -140,7 +142,10 @@ async def _serve(reads: list[bytes]) -> bytes:
 
 def _check_output(written: bytes) -> set[int]:
     """Assert that the server wrote a valid sequence of frames, and return their types."""
-    kinds, begun, ended, at = set(), set(), set(), 0
+    kinds = set()
+    begun = set()
+    ended = set()
+    at = 0
     while at < len(written):
         first, flags, stream_id = FRAME_PREFIX.unpack_from(written, at)
         size, kind = divmod(first, 256)

@@ -30,11 +30,9 @@ M = TypeVar("M", bound=Message)
 
 
 def seeds() -> list[bytes]:
-    put, txn, kv = (
-        PutRequest(key=b"k", value=b"v"),
-        _compare_and_set(b"k", b"v", 300),
-        KeyValue(key=b"k", value=b"v", lease=-1),
-    )
+    put = PutRequest(key=b"k", value=b"v")
+    txn = _compare_and_set(b"k", b"v", 300)
+    kv = KeyValue(key=b"k", value=b"v", lease=-1)
     requests = [put, PutRequest(key=b"k" * 130, value=b"v"), txn, _compare_and_set(b"k", b"v", 0, has_get=True)]
     raw = [(Op.TXN if isinstance(one, TxnRequest) else Op.PUT, one.SerializeToString()) for one in requests]
     wrapped = [command.encode_request(op, data, 7, 1 + at // 2, at + 1) for at, (op, data) in enumerate(raw)]
@@ -91,7 +89,8 @@ def _check_batch(data: bytes) -> bool:
         except command.CommandError:
             return False
         return False
-    batch, expected = RequestBatch.FromString(data), RequestBatch(format=command.FORMAT, time=time_of(data))
+    batch = RequestBatch.FromString(data)
+    expected = RequestBatch(format=command.FORMAT, time=time_of(data))
     for run in runs:
         tags = dict(zip(run.tagged, run.tags, strict=True))
         for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=False)):
@@ -101,7 +100,8 @@ def _check_batch(data: bytes) -> bool:
             )
             request.user, request.auth_revision = run.who
             if condition := run.conditions.get(at):
-                whole, revision = condition.request(), Compare.FromString(condition.compare).mod_revision
+                whole = condition.request()
+                revision = Compare.FromString(condition.compare).mod_revision
                 request.txn.CopyFrom(_compare_and_set(key, value, revision, bool(whole.txn.failure)))
                 assert whole == request
             else:
@@ -140,7 +140,8 @@ def _check_key_value(data: bytes) -> bool:
     ours = encoding.key_value(kv.key, varint(kv.create_revision), mod, kv.version, kv.value, kv.lease)
     assert ours == kv.SerializeToString()
     assert encoding.leases_of([ours]) == {kv.lease} - {0}
-    put, [delete] = encoding.put_event(ours), encoding.delete_events([kv.key], mod)
+    put = encoding.put_event(ours)
+    [delete] = encoding.delete_events([kv.key], mod)
     assert (encoding.event_kv(put), encoding.is_erased(put)) == (ours, False)
     assert KeyValue.FromString(encoding.event_kv(delete)) == KeyValue(key=kv.key, mod_revision=kv.mod_revision)
     assert encoding.event_key(put) == encoding.event_key(delete) == kv.key

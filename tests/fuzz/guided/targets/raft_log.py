@@ -25,7 +25,10 @@ MODULES = (*(f"raft.storage.{name}" for name in ("dump", "record", "recovery", "
 WORDS = (b"\xff" * 8, b"\xff" * 7 + b"\x7f")
 
 PIECE = Struct("<BBBQQ")  # flags, type, kind, index, term
-NEW_FILE, NEW_BATCH, DAMAGED, RAW = 1, 2, 4, 8
+NEW_FILE = 1
+NEW_BATCH = 2
+DAMAGED = 4
+RAW = 8
 PREFIX = MAGIC + HEAD_CRC.pack(FORMAT)
 SEGMENTS_MAX = 8
 
@@ -62,7 +65,9 @@ def _pieces(folder: Path) -> bytes:
 
 def _write(folder: Path, data: bytes) -> None:
     files: dict[int, bytearray] = {}
-    content, chain, batch = bytearray(), 0, 0
+    content = bytearray()
+    chain = 0
+    batch = 0
     for piece in data.split(CUT):
         flags, type_, kind, index, term = PIECE.unpack_from(piece.ljust(PIECE.size, b"\0"))
         body = piece[PIECE.size :]

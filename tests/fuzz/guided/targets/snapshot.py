@@ -60,7 +60,8 @@ def seeds() -> list[bytes]:
 
 
 async def _saved(folder: Path) -> list[Buckets]:
-    state, files = State(folder, options=_in_memory()), []
+    state = State(folder, options=_in_memory())
+    files = []
     tasks = [Task(id=f"t{number}", queue="q", payload=b"x", is_workflow=bool(number)) for number in range(2)]
     for requests in (
         [pb.LeaseGrantRequest(ID=5, TTL=60), pb.PutRequest(key=b"a", value=b"1", lease=5), pb.PutRequest(key=b"b")],

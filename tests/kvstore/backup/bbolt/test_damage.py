@@ -24,7 +24,9 @@ GOOD = encode(
         b"none": {},
     }
 )
-U16, U32, U64 = Struct("<H"), Struct("<I"), Struct("<Q")
+U16 = Struct("<H")
+U32 = Struct("<I")
+U64 = Struct("<Q")
 
 
 def sealed(data: bytearray) -> bytes:
@@ -119,7 +121,8 @@ def branch(id_: int, *children: int) -> bytes:
 
 def leaf(id_: int, *keys: bytes) -> bytes:
     count = len(keys)
-    elements, at = [], 16 * count
+    elements = []
+    at = 16 * count
     for key in keys:
         elements.append(LEAF_ELEMENT.pack(0, at, len(key), 0))
         at += len(key) - 16

@@ -101,7 +101,8 @@ def metric(member: Member, name: str) -> float:
 
 def kvctl(*arguments: str) -> tuple[int, str]:
     """Run kvctl in this process. Returns its exit code, and its output followed by its errors."""
-    out, err = TextIOWrapper(BytesIO(), write_through=True), StringIO()
+    out = TextIOWrapper(BytesIO(), write_through=True)
+    err = StringIO()
     with redirect_stdout(out), redirect_stderr(err):
         code = build().main(list(arguments), prog_name="kvctl", standalone_mode=False)
     return int(code or 0), out.buffer.getvalue().decode() + err.getvalue()

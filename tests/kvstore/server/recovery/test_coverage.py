@@ -42,7 +42,8 @@ async def test_intact_part_does_not_make_up_for_an_empty_one_that_a_restore_woul
 
 
 async def test_marks_of_corruption_end_with_their_files(tmp_path: Path) -> None:
-    root, coverage = Bucket(tmp_path), Coverage(Bucket(tmp_path), "t", lambda: 0.0)
+    root = Bucket(tmp_path)
+    coverage = Coverage(Bucket(tmp_path), "t", lambda: 0.0)
     paths = [f"log/t/{Base(10, 1, 1).name}", f"log/t/{Part(12, 11, 1, 1).name}", "kvstore-1-1.db"]
     for path in [*paths, *map(corruption_mark, paths), other := corruption_mark("log/other/base/1.db")]:
         root.put(path, b"contents")

@@ -76,7 +76,8 @@ def test_restored_member_refuses_the_mount_point_of_its_source(folder: Path, tmp
 
 @pytest.mark.parametrize("event", ["upgrade", "restore"])
 def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, tmp_path: Path, event: str) -> None:
-    data_dir, settings = tmp_path / "data", {"backup_url": folder.as_uri()}
+    data_dir = tmp_path / "data"
+    settings = {"backup_url": folder.as_uri()}
     with pytest.MonkeyPatch.context() as patch:
         with running(data_dir, **settings) as client:
             put_shipped(client, folder, "a")
@@ -185,7 +186,8 @@ def test_copy_does_not_replace_an_idle_cluster_that_went_on_running(folder: Path
 def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(
     folder: Path, tmp_path: Path, is_uploading: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listing, list_files = threading.Lock(), coverage._newest_files
+    listing = threading.Lock()
+    list_files = coverage._newest_files
 
     def list_alone(*args):
         with listing:
@@ -217,7 +219,8 @@ def test_second_try_of_a_restore_warns_that_its_revision_is_too_low(folder: Path
 
 
 def test_later_restores_of_a_copy_remember_when_it_left_its_original() -> None:
-    copy, later = new_name(2, 100 * SECOND), new_name(3, 300 * SECOND)
+    copy = new_name(2, 100 * SECOND)
+    later = new_name(3, 300 * SECOND)
     lineage = Lineage().branch("original", Position(5, 1), Lineage()).branch(copy, Position(9, 2), Lineage())
     ended = [Lineage.decode(lineage.encode()).saw_end_of("original", "", at * SECOND, later) for at in (0, 99, 200, -1)]
     assert ended == [True, True, False, False]
@@ -270,7 +273,8 @@ def test_verify_deletes_no_file_that_is_needed_or_only_lacks_its_key(folder: Pat
     with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(tmp_path / "ab")) as client:
         for key in "ab":
             put_shipped(client, folder, key)
-    files, verify = set(folder.rglob("*")), ("backup", "verify", "--delete-corrupt", str(folder))
+    files = set(folder.rglob("*"))
+    verify = ("backup", "verify", "--delete-corrupt", str(folder))
     assert (kvctl(*verify, f"--key-file={tmp_path / 'cd'}")[0], set(folder.rglob("*"))) == (1, files)
     flip_byte(base := max(folder.glob("log/*/base/*.db")), -20)
     assert (kvctl(*verify)[0], base.exists()) == (1, True)

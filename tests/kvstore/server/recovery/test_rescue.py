@@ -74,7 +74,8 @@ def append(source: Path, *data: bytes, committed: int) -> int:
     """
     storage = SegmentedStorage(source / "log", segment_bytes=4096)
     loaded = storage.load()
-    term, first = loaded.hard_state.term, storage.last_index + 2
+    term = loaded.hard_state.term
+    first = storage.last_index + 2
     three = encode_configuration(Configuration((*loaded.configuration.voters, 8, 9)), b"")
     entries = [Entry(first - 1, term, three, EntryKind.CONFIGURATION)]
     entries += [Entry(first + number, term, one) for number, one in enumerate(data)]
@@ -199,7 +200,8 @@ def test_restore_rejects_invalid_sources_and_options(source: Path, tmp_path: Pat
 
 def test_rows_of_an_unfinished_write_do_not_appear_in_the_restored_history(source: Path, tmp_path: Path) -> None:
     store = MvccStore.open(state_directory(source))
-    revision, batch = store.current_revision + 1, store.engine.batch()
+    revision = store.current_revision + 1
+    batch = store.engine.batch()
     batch.put(schema.event_row(revision, 7), delete_event(b"flushed", varint(revision)))
     batch.put(schema.version_key(b"flushed", revision, 7), schema.TOMBSTONE)
     store.write(batch)
@@ -232,7 +234,8 @@ def test_restored_members_form_one_cluster_only_if_restored_to_the_same_index(so
 
 def test_restore_with_bump_revision_keeps_history_tasks_and_unread_messages(tmp_path: Path) -> None:
     def read(client: SyncClient, count: int) -> tuple[list[bytes], list[bytes]]:
-        ordered, grouped = [], []
+        ordered = []
+        grouped = []
         with client.subscribe("ordered", topic="t") as changes:
             for _, change in zip(range(count), changes, strict=False):
                 ordered.append(change.event.kv.value)

@@ -28,7 +28,8 @@ async def check_reads(client, warning, **start):
 
 @pytest.mark.parametrize("kind", ["backup", "snapshot"])
 async def test_readers_are_warned_after_a_restore(tmp_path, kind):
-    began, undated = time.time_ns(), "snapshot file" if kind == "snapshot" else ""
+    began = time.time_ns()
+    undated = "snapshot file" if kind == "snapshot" else ""
     with Member() as old:
         async with Client(old.address) as client:
             for value in "ab":  # revisions 2 and 3

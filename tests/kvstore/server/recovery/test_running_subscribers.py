@@ -11,6 +11,7 @@ from tests.kvstore.server.recovery.support import restore
 BUMP = ("--bump-revision=1000000", "--mark-compacted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options", "is_idle", "saved"),
     [

@@ -119,7 +119,8 @@ def test_restore_can_stop_at_a_revision_in_the_middle_of_an_entry(tmp_path: Path
 
 
 def test_encrypted_log_has_no_plaintext_and_needs_the_key_to_restore(tmp_path: Path) -> None:
-    folder, key = tmp_path / "backups", tmp_path / "key"
+    folder = tmp_path / "backups"
+    key = tmp_path / "key"
     key.write_text("ab" * 32)
     with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
         put_shipped(client, folder, "one-secret")
@@ -182,6 +183,7 @@ def test_restore_rejects_a_log_part_from_a_copy_of_the_cluster(
     assert f"{foreign.name} does not continue the part before it" in restore(tmp_path, folder).refusal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_long", [False, True])
 def test_shipping_recovers_after_an_outage_of_the_destination(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_long: bool
@@ -189,7 +191,9 @@ def test_shipping_recovers_after_an_outage_of_the_destination(
     """The member retains unshipped entries up to a limit. Beyond it, the shipped log has a gap and a new base
     backup.
     """
-    folder, is_up, real_put = tmp_path / "backups", threading.Event(), Bucket.put
+    folder = tmp_path / "backups"
+    is_up = threading.Event()
+    real_put = Bucket.put
 
     def put(bucket: Bucket, name: str, *data: object) -> None:
         if not is_up.is_set():
@@ -284,7 +288,8 @@ def test_log_retention_needs_a_unit_and_zero_disables_shipping(tmp_path: Path) -
 
 @pytest.mark.parametrize("when", ["running", "stopped"])
 def test_changing_the_encryption_key_triggers_a_new_base_backup(tmp_path: Path, when: str) -> None:
-    folder, key = tmp_path / "backups", tmp_path / "key"
+    folder = tmp_path / "backups"
+    key = tmp_path / "key"
     key.write_text("ab" * 32)
     with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(key)) as client:
         put_shipped(client, folder, "a")
@@ -334,7 +339,8 @@ def test_erasure_removes_the_value_from_the_local_backup_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.01)
-    folder, secret = tmp_path / "backups", secrets.token_bytes(24)
+    folder = tmp_path / "backups"
+    secret = secrets.token_bytes(24)
     with running(tmp_path / "data") as client:
         client.put("s", secret)
     with running(tmp_path / "data", backup_dir=str(folder)) as client:

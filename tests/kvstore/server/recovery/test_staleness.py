@@ -40,6 +40,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["all vanish", "a part vanishes", "a corrupt part", "a corrupt base backup"])
 def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
     s3: FaultyS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
@@ -107,7 +108,8 @@ def test_a_restored_member_without_the_key_does_not_ship_beside_an_encrypted_log
     (key := tmp_path / "key").write_text("ab" * 32)
     with running(tmp_path / "data", backup_dir=str(folder := tmp_path / "backups"), backup_key_file=str(key)) as client:
         put_shipped(client, folder, "a")
-    before, restored = files_of(folder), restore(tmp_path, folder, f"--key-file={key}")
+    before = files_of(folder)
+    restored = restore(tmp_path, folder, f"--key-file={key}")
     assert restored.keys() == ["a"]
     with capture_logs() as logs, Member(restored.data_dir, backup_dir=str(folder)):
         wait_for(lambda: "no --backup-key-file" in str(logs) or len(timelines(folder)) > 1, "an attempt to ship")
@@ -160,7 +162,8 @@ def test_backup_status_fails_if_no_member_ships_its_log() -> None:
 
 
 def test_each_revision_around_a_key_rotation_is_restorable_with_a_single_key(tmp_path: Path) -> None:
-    folder, key = tmp_path / "backups", tmp_path / "key"
+    folder = tmp_path / "backups"
+    key = tmp_path / "key"
     for name, text in {"old": "ab" * 32, "new": "cd" * 32, "both": f"{'cd' * 32}\n{'ab' * 32}\n"}.items():
         (tmp_path / name).write_text(text)
     shutil.copy(tmp_path / "old", key)

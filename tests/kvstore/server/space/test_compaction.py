@@ -85,7 +85,8 @@ class FakeReplica:
 
 
 async def test_already_compacted_revision_counts_as_success() -> None:
-    replica, chosen = FakeReplica([TIMEOUT, COMPACTED, None]), Newest(1)
+    replica = FakeReplica([TIMEOUT, COMPACTED, None])
+    chosen = Newest(1)
     with pytest.raises(KvError):
         await auto_compaction.compact_if_due(replica, chosen)
     await auto_compaction.compact_if_due(replica, chosen)

@@ -21,6 +21,7 @@ from tests.support.waiting import until
 QUOTA = 1_000_000
 
 
+@pytest.mark.slow
 async def test_published_messages_never_exhaust_the_quota_but_ordinary_keys_do() -> None:
     with Member(quota_backend_bytes=QUOTA) as member:
         async with Client(member.address) as client, client.consume("mail", topic="orders") as consumer:
@@ -112,6 +113,7 @@ async def publish_orders(client: Client, count: int) -> None:
         await until(has_room, "space for the next message")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_auth", [False, True])
 async def test_oldest_topic_keys_are_deleted_without_affecting_subscriptions(has_auth: bool) -> None:
     with Member(quota_backend_bytes=QUOTA) as member:
@@ -132,9 +134,11 @@ async def test_oldest_topic_keys_are_deleted_without_affecting_subscriptions(has
             assert [one.waiting for one in await client.tasks.subscriptions()] == [40]
             await client.delete("kvstore/topics/orders/001")
             async with client.subscribe("view") as view, client.consume("mail", topic="orders") as mail:
-                changes, messages = aiter(view), aiter(mail)
+                changes = aiter(view)
+                messages = aiter(mail)
                 for number in range(40, 0, -1):
-                    change, message = await anext(changes), await anext(messages)
+                    change = await anext(changes)
+                    message = await anext(messages)
                     assert (change.event.kv.key[-3:], len(change.event.kv.value)) == (b"%03d" % number, 50_000)
                     assert len(message.value) == 50_000
                     await mail.done(message)

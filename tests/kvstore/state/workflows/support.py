@@ -53,7 +53,8 @@ def then(*ops: KeysOp) -> KeysTxnRequest:
 
 
 def journal_of(store: MvccStore, id_: str) -> list[JournalEntry]:
-    rows, entries = TaskRows(store), list[JournalEntry]()
+    rows = TaskRows(store)
+    entries = list[JournalEntry]()
     head = read_head(rows, id_)
     assert head is not None
     while page := read_entries(rows, head.serial, entries[-1].number if entries else 0, 1 << 20):
@@ -66,7 +67,8 @@ def assert_counters_match(store: MvccStore) -> None:
     assert count_totals(TaskRows(store)).bytes == store.task_bytes
     assert_index_matches(store)
     for row, value in all_rows(TaskRows(store), HEADS):
-        head, entries = JournalHead.FromString(value), journal_of(store, row[1:].decode())
+        head = JournalHead.FromString(value)
+        entries = journal_of(store, row[1:].decode())
         signals = [one.ByteSize() for one in entries if one.kind == Kind.SIGNAL]
         assert (head.signals, head.signal_bytes) == (len(signals), sum(signals))
         assert head.records == len([one for one in entries if one.kind < Kind.SIGNAL])
@@ -87,7 +89,8 @@ class Runs(Cluster):
 
     async def apply(self, *requests: Message, tag: bytes = b"", auth_revision: int | None = None) -> list[Result]:
         """Apply the requests in one entry."""
-        state, first = self.state, self.state.sequence + 1
+        state = self.state
+        first = self.state.sequence + 1
         state.sequence += len(requests)
         revision = self.store.auth.revision if auth_revision is None else auth_revision
         encoded = [

@@ -21,7 +21,8 @@ async def task_hash(store):
 
 
 async def test_follower_forgets_its_cached_journal_when_it_installs_a_snapshot(runs, tmp_path):
-    leader, follower = Side(tmp_path / "leader"), Side(tmp_path / "follower")
+    leader = Side(tmp_path / "leader")
+    follower = Side(tmp_path / "follower")
     await runs.start()
     await follower.state.feed(runs.log)
     await runs.step("a", entry={"data": bytes(9000)})

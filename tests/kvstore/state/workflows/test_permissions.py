@@ -18,7 +18,9 @@ from kvstore.state.tasks.tables.schedules import list_schedules
 from tests.kvstore.state.auth_support import HASHED, permission, setup
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, assert_counters_match, increment, run, signal, then
 
-READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
+READ = Permission.READ
+WRITE = Permission.WRITE
+READWRITE = Permission.READWRITE
 USERS = {
     "owner": {"q": READWRITE, "readable": READ, "writable": WRITE},
     "worker": {"q": READ},

@@ -77,15 +77,19 @@ def steps(runs, rng, seen):
     yield from [suspend] * 2 * runs.status(id_).task.is_workflow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "6")))))
 async def test_random_commands_lose_no_wake_up_and_leave_no_rows(runs, monkeypatch, seed):
     monkeypatch.setattr(journals, "DROPPED_MAX", 3)
-    rng, seen, suspended = Random(seed), {}, 0
+    rng = Random(seed)
+    seen = {}
+    suspended = 0
     for _ in range(800):
         with suppress(KvError):
             await rng.choice(list(steps(runs, rng, seen)))()
         statuses = list_tasks(runs.store, "", 1000)
-        states, queues = [one.state for one in statuses], runs.ledger.queues.values()
+        states = [one.state for one in statuses]
+        queues = runs.ledger.queues.values()
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
         assert states.count(WAITING) == sum(one.row.waiting for one in queues)

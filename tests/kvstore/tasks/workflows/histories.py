@@ -14,7 +14,8 @@ class History(Durable):
 
     def __init__(self):
         super().__init__(None, {}, 0, lambda _: False)
-        self.loop, self.done = asyncio.get_running_loop(), []
+        self.loop = asyncio.get_running_loop()
+        self.done = []
 
     def deploy(self, function):
         self.app = App(strict_workflows=self.is_strict)

@@ -32,7 +32,8 @@ def inline(function, *, cancel_after=None, error=None, match=None):
 
 def test_timers_are_durable_and_the_time_of_the_loop_follows_the_journal():
     async def poll():
-        loop, rounds = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        rounds = 0
         deadline = loop.time() + 3 * 86_400
         while loop.time() < deadline:
             await asyncio.sleep(86_400)
@@ -121,7 +122,8 @@ async def test_resumed_run_begins_its_asyncio_timeout_again(app):
 
 @pytest.mark.parametrize("is_awaited", [True, False])
 async def test_compensation_begins_after_an_interrupted_thread_has_ended_and_its_writes_are_dropped(app, is_awaited):
-    events, begun = [], threading.Event()
+    events = []
+    begun = threading.Event()
 
     def book():
         current().put("booked", "1")
@@ -208,6 +210,7 @@ def test_loop_that_ignores_its_errors_does_not_go_on_after_a_cancellation(style)
     assert sorted(test.keys) == ["printed/0", "printed/1", "sent/0"]
 
 
+@pytest.mark.slow
 def test_function_that_keeps_catching_its_cancellation_is_dead_lettered():
     async def stubborn():
         while True:

@@ -37,7 +37,8 @@ async def test_a_completed_run_is_freed_without_the_garbage_collector(app):
 
 
 async def test_only_a_journal_with_entries_is_read(app, monkeypatch):
-    calls, read = type(app.client.tasks), []
+    calls = type(app.client.tasks)
+    read = []
     page = calls._journal_page
     monkeypatch.setattr(calls, "_journal_page", lambda self, id_, *rest: read.append(id_) or page(self, id_, *rest))
 
@@ -55,7 +56,8 @@ async def test_only_a_journal_with_entries_is_read(app, monkeypatch):
 
 
 async def test_a_prefetched_run_that_is_cancelled_runs_no_step(app):
-    gate, ran = asyncio.Event(), []
+    gate = asyncio.Event()
+    ran = []
 
     async def hold(name):
         ran.append(name)
@@ -66,7 +68,8 @@ async def test_a_prefetched_run_that_is_cancelled_runs_no_step(app):
         await wf.step(hold, name)
 
     await app.client.raise_feature_level()
-    first, second = await app.submit(holding, "first"), await app.submit(holding, "second")
+    first = await app.submit(holding, "first")
+    second = await app.submit(holding, "second")
     async with working(app, concurrency=1, prefetch=1):
         await until(lambda: ran)
         assert await second.cancel() == "running"

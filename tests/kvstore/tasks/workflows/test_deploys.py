@@ -90,7 +90,8 @@ async def test_worker_that_does_not_know_a_patch_puts_the_run_back(member, app, 
 
 
 async def test_equal_steps_keep_their_branches_if_new_code_starts_these_in_another_order(member, app):
-    drawn, seen = numbers(), {}
+    drawn = numbers()
+    seen = {}
 
     def draw():
         return next(drawn)
@@ -138,7 +139,9 @@ async def test_stopping_worker_hands_its_run_over_at_the_next_step(member, app, 
 
 
 async def test_long_run_is_woken_without_a_replay_also_after_another_worker_has_advanced_it(member, app):
-    starts, hooked, session = [], numbers(), ContextVar("session")
+    starts = []
+    hooked = numbers()
+    session = ContextVar("session")
 
     def make(name):
         made = App(member.address)

@@ -17,7 +17,8 @@ class Declined(Exception):
     charged = 0
 
     def __init__(self, charged):
-        self.charged, self.connection = charged, object()
+        self.charged = charged
+        self.connection = object()
 
 
 @pytest.mark.parametrize(("value", "warnings"), [("false", 3), (False, 0)])

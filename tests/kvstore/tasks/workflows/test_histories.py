@@ -19,7 +19,9 @@ from tests.properties.workflows.worlds import Kind
 
 @in_virtual_time
 async def test_a_resumed_branch_does_not_take_the_record_of_an_equal_step_of_another(history):
-    numbers, broken, slot = itertools.count(1), {"ann"}, []
+    numbers = itertools.count(1)
+    broken = {"ann"}
+    slot = []
 
     async def check(customer):
         if customer in broken:
@@ -109,7 +111,8 @@ async def test_a_step_that_is_added_to_a_loop_needs_no_dry_run_for_each_round(hi
 
         return main
 
-    dry_runs, dry_run = [], WorkflowFunction.dry_run
+    dry_runs = []
+    dry_run = WorkflowFunction.dry_run
     monkeypatch.setattr(WorkflowFunction, "dry_run", lambda *arguments: dry_runs.append(1) or dry_run(*arguments))
     assert (await history.upgrade(version), len(history.done), len(dry_runs)) == ("finished", 40, 2)
 
@@ -259,7 +262,8 @@ async def test_a_rerun_forgets_a_cancellation_that_came_during_its_step(history)
 
 @in_virtual_time
 async def test_a_lock_that_runs_share_stops_them_without_compensation(history):
-    lock, others = asyncio.Lock(), [History(), History()]
+    lock = asyncio.Lock()
+    others = [History(), History()]
 
     async def main():
         try:

@@ -96,7 +96,8 @@ async def test_run_is_not_suspended_while_a_branch_waits_for_a_thread(app, threa
 async def test_branches_that_wait_for_each_other_are_suspended(app):
     @app.workflow
     async def relay():
-        event, queue = asyncio.Event(), asyncio.Queue()
+        event = asyncio.Event()
+        queue = asyncio.Queue()
 
         async def first():
             queue.put_nowait(await wf.wait_for("go"))
@@ -114,7 +115,9 @@ async def test_branches_that_wait_for_each_other_are_suspended(app):
 
 
 async def test_stopped_worker_hands_the_run_over_and_its_step_commits_nothing(app):
-    begun, release, left = threading.Event(), threading.Event(), threading.Event()
+    begun = threading.Event()
+    release = threading.Event()
+    left = threading.Event()
 
     def slow():
         current().increment("slow")
@@ -239,7 +242,8 @@ async def test_steps_that_cannot_be_told_apart_are_refused(app):
     def other(key):
         return key
 
-    other.__qualname__, other.__module__ = "count", "billing"
+    other.__qualname__ = "count"
+    other.__module__ = "billing"
 
     @app.workflow
     async def job():

@@ -51,7 +51,8 @@ def restored(error):
 
 class HttpError(Exception):
     def __init__(self, status, response):
-        self.status, self.response = status, response
+        self.status = status
+        self.response = response
 
     def __str__(self):
         return f"{self.status} from {self.response.real}"

@@ -103,7 +103,8 @@ async def test_resuming_a_cancelled_run_resumes_its_own_child_only(app, is_repla
         return await (await wf.child(kid.using(id="kid"))).result()
 
     async with working(app):
-        handle, child = await app.submit(parent), app.handle("kid")
+        handle = await app.submit(parent)
+        child = app.handle("kid")
         await suspended(handle, "child")
         await suspended(child)
         await handle.cancel()
@@ -121,7 +122,8 @@ async def test_resuming_a_cancelled_run_resumes_its_own_child_only(app, is_repla
 
 
 async def test_patched_is_false_in_a_branch_of_a_run_that_was_resumed(app):
-    is_down, is_new = True, False
+    is_down = True
+    is_new = False
 
     def first():
         assert not is_down
@@ -170,7 +172,8 @@ class Connection:
 
 
 async def test_class_of_an_argument_counts_and_the_state_of_an_object_does_not(app):
-    commands, connection = [Reserve(7)], Connection()
+    commands = [Reserve(7)]
+    connection = Connection()
 
     @app.workflow
     async def job():

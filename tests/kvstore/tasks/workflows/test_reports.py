@@ -65,7 +65,8 @@ async def test_status_is_read_while_the_run_waits_and_outlasts_continuing_and_fi
 
 
 async def test_each_line_is_logged_once(app, caplog):
-    log, idle = wf.logger("shop"), app.task(name="idle", queue="nobody")(lambda: None)
+    log = wf.logger("shop")
+    idle = app.task(name="idle", queue="nobody")(lambda: None)
 
     @app.workflow
     async def order():
@@ -249,7 +250,8 @@ async def test_a_cancelled_run_reports_its_unread_signals(app, force):
         await wf.wait_for("read")
         await wf.wait_for("never")
 
-    unstarted, run = await app.submit(reader), await app.submit(reader)
+    unstarted = await app.submit(reader)
+    run = await app.submit(reader)
     for name in ("read", "unread"):
         await unstarted.signal(name)
         await run.signal(name)

@@ -82,7 +82,8 @@ async def test_ordinary_function_runs_branches_and_children(app):
 
 
 async def test_step_is_retried_and_its_exception_is_replayed(app):
-    tries, keys = [], set()
+    tries = []
+    keys = set()
 
     async def charge():
         tries.append(current().number)
@@ -164,7 +165,8 @@ async def test_cancel_runs_compensation_in_the_run_and_its_children(app):
 
 
 async def test_cancel_waits_for_the_running_step_and_force_does_not(app):
-    begun, release = Counter(), asyncio.Event()
+    begun = Counter()
+    release = asyncio.Event()
 
     async def slow(name):
         begun[name] += 1
@@ -177,7 +179,8 @@ async def test_cancel_waits_for_the_running_step_and_force_does_not(app):
         await wf.step(count, "after")
 
     async with working(app):
-        asked, forced = await app.submit(job, "asked"), await app.submit(job, "forced")
+        asked = await app.submit(job, "asked")
+        forced = await app.submit(job, "forced")
         await until(lambda: len(begun) == 2)
         await asked.cancel()
         await forced.cancel(force=True)
@@ -190,7 +193,8 @@ async def test_cancel_waits_for_the_running_step_and_force_does_not(app):
 
 
 async def test_replay_keeps_the_winner_of_a_race_and_does_not_start_the_loser(app):
-    begun, winners = [], []
+    begun = []
+    winners = []
 
     async def slow():
         begun.append(1)

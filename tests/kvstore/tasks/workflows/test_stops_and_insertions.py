@@ -69,6 +69,7 @@ async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict
         answered.set()
 
 
+@pytest.mark.slow
 @both_modes
 @pytest.mark.parametrize("shape", ["continues", "continues in tasks", "polls", "polls with tasks"])
 async def test_no_internal_exception_is_logged(app, strict, shape, caplog, monkeypatch):

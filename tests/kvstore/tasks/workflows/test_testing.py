@@ -155,7 +155,8 @@ def test_recorded_values_and_ids_do_not_count_as_differences(offline):
 
     @offline.workflow
     async def outer():
-        started, before = await wf.child(inner), await wf.now("before")
+        started = await wf.child(inner)
+        before = await wf.now("before")
         await wf.step(add, f"{await wf.random('luck')} {before} {started.id} {await started.result()}")
         await wf.sleep(before + timedelta(days=2), name="due")
         return (await wf.now("after") - before).days
@@ -275,7 +276,8 @@ def retries(app):
 
 @pytest.mark.parametrize("define", [writes, children, retries])
 async def test_inline_run_agrees_with_a_real_member(app, define):
-    workflow, keys = define(app).using(id="run"), {"old/1": "x", "old/2": "x", "stock": "1"}
+    workflow = define(app).using(id="run")
+    keys = {"old/1": "x", "old/2": "x", "stock": "1"}
     run = InlineRun(keys, crash=True)
     result = await run.arun(workflow)
     await app.client.txn(then=[txn.put(key, value) for key, value in keys.items()])
@@ -290,7 +292,8 @@ async def test_inline_run_agrees_with_a_real_member(app, define):
 
 
 async def test_inline_cancellation_agrees_with_a_real_member(app):
-    order, run = order_of(app), InlineRun()
+    order = order_of(app)
+    run = InlineRun()
     run.cancel()
     with pytest.raises(TaskCancelled):
         await run.arun(order)
