@@ -80,7 +80,7 @@ def client_alias(module: str) -> Callable[[str], Any]:
     def find(name: str) -> Any:
         if name != CLIENT_ALIASES[module]:
             return load_submodule(module, name)
-        return importlib.import_module("kvstore.client.client").Client
+        return importlib.import_module("kvstore.client").Client
 
     return find
 

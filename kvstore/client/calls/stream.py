@@ -52,6 +52,7 @@ class Stream:
         """Meanwhile, end a read early if a message has taken `late_seconds` and probes show that the member hangs."""
         loop = asyncio.get_running_loop()
         suspicion = Suspicion(self._pool, self._endpoint)
+        timer: asyncio.TimerHandle
 
         def poll() -> None:
             nonlocal timer
