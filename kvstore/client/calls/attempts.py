@@ -285,7 +285,7 @@ class Call(Generic[Q, R]):
         if not is_only_endpoint and free_endpoints <= 0:
             return None
 
-        needs_evidence = is_only_endpoint or not self.is_prompt
+        needs_evidence = is_only_endpoint or not self.is_prompt or not slow.hedge_limit.allows_another
         if needs_evidence and not self._pool.hangs_at(slow, self.probe_seconds):
             return None
 
@@ -293,7 +293,10 @@ class Call(Generic[Q, R]):
         self._busy_endpoints |= {slow}
         self._pool.failed(slow)
         self._note_unanswered_attempt(slow)
-        return asyncio.create_task(self.run())
+        hedge = asyncio.create_task(self.run())
+        if self.is_prompt:
+            slow.hedge_limit.add(hedge)
+        return hedge
 
     def is_final_error(self, error: BaseException) -> bool:
         """Return whether the error is the final result of the call, and not just the failure of one attempt."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from kvstore.client.calls.balancer import Balancer
 from kvstore.client.calls.credentials import Credentials, TokenChannel
 from kvstore.client.calls.hangs import HangDetector
+from kvstore.client.calls.hedge_limit import HedgeLimit
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
@@ -52,6 +53,7 @@ class Endpoint:
         self.failing_since = 0.0  # the loop's time of the first of those
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # after a refused batch, the loop time from which puts may be batched again
+        self.hedge_limit = HedgeLimit()
         self.detector = HangDetector()
         self.balancer = Balancer(self.query, self.detector)
         self._make_channel = make_channel

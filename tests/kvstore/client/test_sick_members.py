@@ -12,6 +12,7 @@ from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
 from kvstore.client.calls.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.hedge_limit import TRIALS_MAX
 from kvstore.client.calls.silence import LATE_SECONDS, POLL_SECONDS, QUICK_ATTEMPTS, Silence
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.calls.stream import Stream
@@ -249,3 +250,23 @@ async def test_streamed_read_leaves_a_hung_member_before_its_timeout():
     stream = Stream(Mock(read=asyncio.Event().wait), Mock(), pool)
     with stream.leaving_hung_member(late_seconds=0), pytest.raises(errors.DeadlineExceeded):
         await stream.fetch(3600)
+
+
+async def test_only_a_few_slow_calls_are_hedged_until_one_hedge_wins(monkeypatch):
+    async def respond_later(*call):
+        await may_respond.wait()
+        return await answer(*call)
+
+    may_respond = asyncio.Event()
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+    async with (
+        FakeMember(hang) as first,
+        FakeMember(respond_later) as second,
+        Client([first.url, second.url], **PATIENT) as client,
+    ):
+        client._pool.hangs_at = Mock(return_value=False)
+        reads = asyncio.gather(*[client.get("key") for _ in range(3 * TRIALS_MAX)])
+        await until(lambda: client._pool.hangs_at.call_count > 4 * TRIALS_MAX and len(second.arrived) >= TRIALS_MAX)
+        assert len(second.arrived) == TRIALS_MAX
+        may_respond.set()
+        await reads
