@@ -179,7 +179,7 @@ class Auth:
         verified = self._verify_oidc_token(token)
         if verified is not None:
             user = table.users.get(verified.user)
-            # A user with a password is a local one, whom the issuer must not be able to name.
+            # A user with a password is a local user. The issuer's tokens must not give access to such an account.
             if user is None or not user.options.no_password:
                 raise token_refused(f"there is no user {verified.user!r:.300} that was added with --no-password")
             return Identity(verified.user, table.revision)
@@ -206,7 +206,10 @@ class Auth:
         return self._issuers.of(token).verified(token, self._replica.agreed_time() / 1e9)
 
     def end_with_token(self, login: "Login", caller: Caller) -> None:
-        """If the caller has an OIDC token, end the login with it. Expiry is an issuer's only way to revoke access."""
+        """If the caller has an OIDC token, make the login end when that token expires.
+
+        Letting a token expire is an issuer's only way to revoke access.
+        """
         token = _token(caller)
         parent = self._delegated.get(token)
         verified = self._verify_oidc_token(token) if parent is None else self._oidc_logins.get(parent)
@@ -301,8 +304,9 @@ class Auth:
         """Raise KvError if the caller may not make this request."""
         await self.caught_up(caller)
         refused = self.refusal(method, caller, request) if self.is_on else None
-        # A decision is final if neither apply nor the read checks again, so it needs the newest permissions. If
-        # authentication seems off, it may have just been enabled; only the methods that need root wait to find out.
+        # For some methods this check is final: permissions are not checked again when the request is applied or read. A
+        # final check needs the newest permissions. If authentication seems to be off, it may have just been enabled,
+        # but only the methods that need root wait to find that out.
         is_final = False
         if method in methods.DECIDED_BY_RULE:
             is_final = self.is_on or methods.METHODS[method] is methods.root
@@ -358,7 +362,7 @@ class Auth:
         if self._jwt is None:
             random_part = tokens.draw()
             login.token = tokens.digest(random_part)
-        # A JWT stores nothing, but still needs this entry, with which apply checks `auth_revision`.
+        # A JWT is not stored. The login still goes through the log, so that the state machine checks `auth_revision`.
         await self._replica.propose_one(Op.AUTHENTICATE, login.SerializeToString(), auth_revision=identity.revision)
 
         jwt = self._jwt
@@ -477,6 +481,7 @@ def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
 
 def _token(caller: Caller) -> str:
     token = caller.text("token") or caller.text("authorization")  # etcd accepts both headers
-    if " " in token and token.lower().startswith(BEARER):  # the first test spares most tokens the `lower`
+    # Most tokens contain no space, and testing for one is cheaper than calling `lower`.
+    if " " in token and token.lower().startswith(BEARER):
         return token[len(BEARER) :].lstrip()
     return token

@@ -24,9 +24,11 @@ from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 log = structlog.get_logger(__name__)
 
-REFRESH_SECONDS: Final = 300.0  # so a key that the issuer has withdrawn is accepted for at most this long
+# The interval of periodic fetches. It limits how long a key is still accepted after the issuer has withdrawn it.
+REFRESH_SECONDS: Final = 300.0
 RETRY_SECONDS: Final = 10.0
-PAUSE_SECONDS: Final = 2.0  # between two fetches, however many tokens name unknown keys
+# The minimum time between two fetches, however many tokens name unknown keys.
+PAUSE_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 3.0  # how long a call waits for a fetch; less than the clients' default timeout
 FETCH_SECONDS: Final = 10.0
 DOCUMENT_BYTES_MAX: Final = 1 << 20
@@ -93,7 +95,8 @@ class Issuer:
         """Fetch the keys periodically and on request, until this call is cancelled."""
         while True:
             self._fetch_requested.clear()
-            # This fetch may be too early for a key that is requested while it runs, so later callers get a new event.
+            # The issuer may publish a key after this fetch has begun. So callers that arrive from now on get a new
+            # event, and wait for the following fetch.
             fetched = self._next_fetch
             self._next_fetch = asyncio.Event()
 
@@ -186,8 +189,9 @@ def _download(options: OidcOptions, url: str) -> bytes:
             raise ValueError(f"{options.token_file} must hold one line")
         headers["Authorization"] = f"Bearer {token}"
 
-    # As on a member's ports, a CA needs no keyUsage. `client_context` would also refuse a CA file that has only an
-    # intermediate CA, on which existing configurations may rely from Python 3.13 on.
+    # Strict verification is turned off so that, as on a member's ports, a CA certificate needs no keyUsage extension.
+    # Our own `client_context` is not used, because it refuses a CA file that has only an intermediate CA. Python's
+    # default context accepts such a file from 3.13 on, and existing configurations may rely on that.
     context = ssl.create_default_context(cafile=options.ca_file)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
 

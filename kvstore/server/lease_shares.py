@@ -1,6 +1,7 @@
 """Once the cluster has reached its limit of leases, each user still gets a few, so that one cannot lock out the others.
 
-A lease has no owner in the replicated state. Each member counts those that it has granted beyond the limit.
+A lease has no owner in the replicated state. So each member counts, by user, the leases that it has granted beyond the
+limit.
 """
 
 from collections import Counter, defaultdict
@@ -43,7 +44,10 @@ class LeaseShares:
         return len(self._granted[user]) + self._pending[user]
 
     def _forget_revoked(self, user: str) -> None:
-        """Check only a few leases each time, in rotation, so that a flood of refused requests stays cheap."""
+        """Stop counting the user's leases that have been revoked.
+
+        Each call checks only a few leases, in rotation, so that a flood of refused requests stays cheap.
+        """
         ids = self._granted[user]
         alive = [id_ for id_ in ids[:CHECKED_MAX] if id_ in self._lessor]
         self._granted[user] = ids[CHECKED_MAX:] + alive

@@ -401,7 +401,7 @@ class Leases:
             await asyncio.sleep(0 if due.more else SLOT_SECONDS)
 
     def _awaiting_renewal(self) -> set[int]:
-        """Return the leases whose keep-alives are waiting here. That this member is slow must not make them expire."""
+        """Return the leases whose keep-alives are waiting here. They must not expire because this member is slow."""
         return {id_ for keep_alive in self._renewing + self._queue for id_ in keep_alive.ids}
 
     def _propose_due(self, due: Due) -> None:

@@ -31,9 +31,10 @@ class Replica(Protocol):
     cluster_id: int
     store: MvccStore
     cluster: ClusterTable  # the members as the store has them
-    node: Node  # created after the components, so their constructors cannot use it
-    tasks: Tasks  # also created after the components
-    receipts: Receipts  # likewise
+    # `node`, `tasks` and `receipts` are created after the components, so a component's constructor cannot use them.
+    node: Node
+    tasks: Tasks
+    receipts: Receipts
     wall_clock: Callable[[], int]  # nanoseconds since 1970; it may be wrong, so decisions use `agreed_time`
 
     @property

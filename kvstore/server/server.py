@@ -559,7 +559,7 @@ class KvServer:
     # Called by the node
 
     def _fitness_checked(self, fitness: Fitness) -> None:
-        """When this member stalls, its waiting requests time out at once, so that their clients can try another."""
+        """When this member stalls, time out its waiting requests at once, so that clients can try another member."""
         was_stalled = self._is_stalled
         self._is_stalled = fitness.condition is Condition.STALLED
         if self._is_stalled and not was_stalled and self.published.is_set():

@@ -34,7 +34,8 @@ log = structlog.get_logger(__name__)
 # Flush the store after applying this many bytes, or after the time limit below. This bounds the replay after a crash
 # when entries are large or slow. Otherwise, a member that crashes during the replay would start over each time.
 APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
-# This is CPU time. Otherwise a member that is short of it would write many small files, and lose more by merging them.
+# This limit counts CPU time. With elapsed time, a member that is short of CPU would flush many small files, and would
+# then spend even more CPU on merging them.
 APPLIED_SECONDS_MAX: Final = 5.0
 
 RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/troubleshooting.md'
@@ -68,7 +69,9 @@ class Housekeeper:
         disks.
         """
         rank = len([other for other in members if other < member_id])
-        if rank:  # the first member keeps the usual limit; the others take fractions of the store's write buffer
+        # The member with the lowest id keeps the usual limit. Each other member first flushes at a different fraction
+        # of the store's write buffer.
+        if rank:
             self._bytes_due = BUFFER_BYTES * rank // len(members)
 
     def visible(self) -> None:

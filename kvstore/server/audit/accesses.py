@@ -13,7 +13,8 @@ from kvstore.common.topics import pattern_prefix
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.admission.permissions import permission_key
 
-MESSAGES_MAX: Final = 1000  # of one request; describing more would block the event loop
+# Only this many nested messages of one request are described, because more would block the event loop.
+MESSAGES_MAX: Final = 1000
 
 _READING_OPS: Final = ("Compare", "RangeRequest", "TimeToLiveRequest")
 _NAME_A_SUBSCRIPTION: Final = ("TaskDeleteSubscriptionRequest", "TaskSkipPrunedRequest", "TaskAddDeadLetterRequest")
@@ -70,7 +71,8 @@ def subscribed_keys(subscription: Subscription | None) -> Iterator[Access]:
     if subscription is None:
         yield any_key("read")
     elif subscription.pattern:
-        with suppress(ValueError):  # the request fails
+        # An invalid pattern makes the request fail, so it reads no keys.
+        with suppress(ValueError):
             yield _prefix_access("read", pattern_prefix(subscription.pattern))
     else:
         yield _key_access("read", subscription.key, subscription.range_end)

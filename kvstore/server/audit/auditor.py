@@ -47,7 +47,8 @@ class Auditor:
                 for _ in range(ABANDONED_SECONDS):
                     await asyncio.sleep(1)
                     events.flush()  # even an idle stream must report the events that it has dropped
-                # These were cancelled a whole round ago. Ending an event that has ended meanwhile has no effect.
+                # The calls in `abandoned` were cancelled at least ABANDONED_SECONDS ago. If one of them has got its
+                # response meanwhile, `end` has no effect.
                 for event in abandoned:
                     event.end(REQUEST_CANCELED)
                 abandoned = {event for event in events.in_flight if isinstance(event, AuditedCall) and event.cancelled}
@@ -64,7 +65,8 @@ class MethodAuditor:
     def __init__(self, events: Events, policy: MethodPolicy) -> None:
         self._events = events
         self._policy = policy
-        # Without the stream, a method of tasks matters only if it starts a backup, which is administrative.
+        # Without the stream, a request that submits or schedules a task is audited only if the task is a backup,
+        # because taking a backup is administrative.
         self._audits_only_backups = events.stream is None and policy.kind != "admin"
 
     def calls(self, calls: list[Call]) -> list[Call]:

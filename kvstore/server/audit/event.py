@@ -1,7 +1,7 @@
 """The audit event of one request, from its arrival until its line is written.
 
-An event takes its caller when the request arrives, since the connection or the user may be gone by the response. The
-request is parsed only later, for many events at once.
+An event records its caller when the request arrives, because the connection or the user may be gone by the time of the
+response. The request is parsed only later, for many events at once.
 
     Event()   the request arrives, and the event is in `Events.in_flight`
     end()     the response is known, and the event moves to `Events.ended`
@@ -215,7 +215,8 @@ class Event:
         if stream is None or not stream.is_refusing:
             return False
         if self._policy.kind not in ("read", "write"):
-            return False  # the member's log has logins and administrative requests
+            # Logins and administrative requests are still served, because the member's own log records them.
+            return False
         if not self._policy.may_log_permitted or not self._matches_rules(self.describe()):
             return False
 
@@ -247,7 +248,8 @@ class Event:
         elif error is not None and is_denial(error):
             self._capture_caller()
         else:
-            return  # of this method, only denials can be logged
+            # The request was not denied, and the rules select only denied requests of this method.
+            return
         if not is_logged:
             return
 

@@ -11,7 +11,8 @@ from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.server.audit.describe import kind_of, request_type
 from kvstore.settings.audit import AuditRule
 
-HEAD_BYTES: Final = 64  # a response's first bytes, which have its header and a transaction's `succeeded`
+# This many bytes at the start of a response contain its header and, for a transaction, the field `succeeded`.
+HEAD_BYTES: Final = 64
 
 _PUT: Final = "/etcdserverpb.KV/Put"
 _WORK: Final = "/kvstore.v1.Tasks/Work"

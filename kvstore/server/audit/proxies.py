@@ -13,7 +13,8 @@ from kvstore.server.audit.event import Event, Events
 from kvstore.server.audit.outcomes import is_denial
 from kvstore.server.audit.policy import HEAD_BYTES, MethodPolicy
 
-SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
+# The maximum number of distinct requests that a stream remembers, and of requests that wait for a response.
+SEEN_MAX: Final = 10_000
 _HEAD_PARTS: Final = 4  # an event needs only the head of a response, which is within this many parts
 _HEARTBEAT: Final = [b""]  # one empty message
 
@@ -79,7 +80,8 @@ class AuditedStream(_Proxy):
     """
 
     handler: StreamHandler  # set by `MethodAuditor.open`, since the handler is created with this object
-    opened_by = ""  # the user, for the time when the token is no longer valid
+    # The user who opened the stream. Events fall back on this name once the user's token is no longer valid.
+    opened_by = ""
 
     def __init__(self, events: Events, policy: MethodPolicy, stream: Stream) -> None:
         self._events = events

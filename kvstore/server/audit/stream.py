@@ -1,6 +1,7 @@
 """Writes the lines of --audit-log from a thread, so that a full disk or a blocked pipe never blocks the event loop.
 
-Lines that cannot be written wait in a bounded buffer. Beyond it they are dropped, and a line then gives their number.
+Lines that cannot be written yet wait in a bounded buffer. When the buffer is full, new lines are dropped, and a later
+AuditDropped event reports how many.
 """
 
 import errno
@@ -52,7 +53,8 @@ class AuditStream:
         # Each of the two byte counts is changed by only one thread, so they need no lock.
         self._added_bytes = self._written_bytes = 0
         self._offset = 0  # how much of the first chunk has been written
-        self._reported_drops = 0  # the dropped lines that the stream has mentioned
+        # How many of the dropped lines have been reported in AuditDropped events.
+        self._reported_drops = 0
 
         self._file = _NOT_OPEN
         try:
@@ -68,7 +70,10 @@ class AuditStream:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last write failed, or half of the buffer is full. The rest is for the requests in flight."""
+        """Whether the last write failed, or the buffer is more than half full.
+
+        The other half of the buffer is reserved for the events of requests that are already in flight.
+        """
         return bool(self._error) or self._added_bytes - self._written_bytes > BUFFER_BYTES // 2
 
     @property
@@ -132,7 +137,8 @@ class AuditStream:
             self._close_file()
 
     def _close_file(self) -> None:
-        with suppress(OSError):  # the marker then stays, and the next start reports a gap
+        # If this block fails, the marker file stays, and the next start reports a gap in the audit log.
+        with suppress(OSError):
             if stat.S_ISREG(os.fstat(self._file).st_mode):
                 os.fsync(self._file)
             is_complete = not self._chunks and self.dropped == self._reported_drops

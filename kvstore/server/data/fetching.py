@@ -33,6 +33,7 @@ from raft.types import SnapshotMeta
 
 log = structlog.get_logger(__name__)
 
+# Takes a member's id, and returns a context manager that is held during the transfer from that member.
 Watch: TypeAlias = Callable[[int], AbstractContextManager[object]]
 Begin: TypeAlias = Callable[[SnapshotHeader], Awaitable[SnapshotArrival]]  # the signature of SnapshotReceiver.begin
 
@@ -86,7 +87,8 @@ class _Transfer:
     def __init__(self, ask: Ask, first: int, number: int, header: SnapshotHeader, arrival: SnapshotArrival) -> None:
         self._ask = ask
         self._first_source = first
-        self._copy_number = number  # by which the first source knows its frozen copy
+        # The number by which the first source identifies its frozen copy.
+        self._copy_number = number
         self._header = header
         self._files = header.files
         self._arrival = arrival
@@ -99,7 +101,8 @@ class _Transfer:
     async def run(self, others: list[int]) -> None:
         common_files = await asyncio.gather(*[self._compare(other) for other in others])
         self._common_files = dict(zip(others, common_files, strict=True))
-        # The other sources take files from the front, and the first source takes the rarest ones from the back.
+        # Put the files that the most members have at the front, where the other sources take theirs. The first source
+        # takes files from the back, so it begins with those that no other source can provide.
         self._pending.sort(key=self._count_other_sources, reverse=True)
 
         workers = [self._fetch_rest() for _ in range(CONCURRENT_FILES)]

@@ -71,8 +71,10 @@ class Restored:
     cluster_id: int
     member_id: int
     loaded: load.Loaded
-    repeats_tokens: bool = False  # whether a bump had to leave out the fencing tokens of tasks
-    notes: tuple[str, ...] = ()  # for the operator, about a restored snapshot
+    # True if the revision was bumped, but the fencing tokens of tasks could not be bumped with it.
+    repeats_tokens: bool = False
+    # Remarks about the restored snapshot, which are shown to the operator.
+    notes: tuple[str, ...] = ()
 
 
 def expiry_notes(store: MvccStore) -> list[str]:

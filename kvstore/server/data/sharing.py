@@ -29,7 +29,8 @@ from raft.transport.base import Pace
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header, encode_header, encode_piece
 
 KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it for this long
-OPEN_MAX: Final = 4  # frozen copies at a time
+# The maximum number of frozen copies that are open at the same time.
+OPEN_MAX: Final = 4
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
 

@@ -153,7 +153,8 @@ class FolderWriter(SnapshotWriter):
     def _verify_and_keep(self, file: SnapshotFile) -> None:
         """Make a complete file durable and drop its `.part`. If its checksum is wrong, remove it and raise."""
         part = self.folder / (file.sha256 + PART)
-        with part.open("rb") as content:  # at full speed, since the whole transfer waits
+        # This hashing is not throttled, because the whole transfer waits for it.
+        with part.open("rb") as content:
             checksum = hashlib.file_digest(content, "sha256").hexdigest()
         if part.stat().st_size != file.size or checksum != file.sha256:
             part.unlink()

@@ -139,7 +139,8 @@ class Corruption:
             # Check for disk space first. The copy is stored next to the old state, and the member is down meanwhile.
             engine = self._replica.store.engine
             require_disk("repair this member", engine.path, engine.size_bytes())
-            # This raises unless a majority has the same data. The sources are chosen later, by the repair itself.
+            # This call raises unless a majority has the same data. Its result is not used, because the repair chooses
+            # the members to copy from when it starts.
             await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
             repair.mark(self._replica.config.data_dir, request.reason, self._peers.table())
             self.damaged.set()

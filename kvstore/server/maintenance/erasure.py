@@ -222,7 +222,8 @@ class Eraser:
 
         deadline = replica.now() + CATCH_UP_SECONDS
         flushed_index = 0
-        # The sealed files end at `sealed_index`. They can go once the store has flushed the entries up to there.
+        # The sealed files end at `sealed_index`. They can be deleted once the store has flushed all entries up to that
+        # index.
         while (sealed_index := self._storage.sealed_index) is not None:
             if flushed_index < sealed_index <= store.applied_index:
                 flushed_index = await store.flush()
@@ -265,7 +266,10 @@ class Eraser:
         self._problem = ""
 
     async def _wait_for_journals(self) -> None:
-        """Wait until the timers have deleted the journals of the workflow runs that are deleted by now."""
+        """Wait until the workflow runs that have been deleted so far have lost their journals too.
+
+        A journal is deleted later than its run, by a timer.
+        """
         store = self._store
         budget = self._store.budget()
         serials = list[int]()
@@ -289,7 +293,8 @@ class Eraser:
         while waiting and self._is_in_use(state_name):
             self._activity = f"waiting for a snapshot, backup or read that uses {min(waiting)}"
             await asyncio.sleep(POLL_SECONDS)
-            waiting &= self._old_files()  # files that appear later do not count
+            # Stop waiting for the files that are gone. Files that were created after the wait began are not added.
+            waiting &= self._old_files()
 
     async def _replace_shipped_log(self, shipper: LogShipper) -> None:
         self._activity = "replacing the shipped log in its --backup-dir"

@@ -119,7 +119,9 @@ class Admission:
             )
 
     async def _forward(self, request: JoinRequest) -> bytes:
-        if request.forwarded:  # a request is forwarded only once, so that it cannot circle
+        # A request is forwarded only once, so that members which disagree about the leader cannot pass it back and
+        # forth.
+        if request.forwarded:
             raise NOT_LEADER.fresh()
         request.forwarded = True
         try:

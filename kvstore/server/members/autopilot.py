@@ -73,7 +73,8 @@ class Autopilot:
         self._unreachable_since: dict[int, float] = {}  # keyed by voter
         self._polled_at = float("-inf")
         self._previous_last_index = 0  # the leader's last log index at the previous poll
-        self.keeping_up_since: dict[int, float] = {}  # has the members that kept up at the last poll
+        # For each member that kept up at the last poll: the time since which it has done so.
+        self.keeping_up_since: dict[int, float] = {}
 
     def make_plans(self, now: float, last_index: int, members: Iterable[ObservedMember], target: int = 0) -> list[Plan]:
         """Return a plan for each learner, each disconnected voter and one surplus voter.
@@ -128,7 +129,10 @@ class Autopilot:
         return now - self._unreachable_since.get(voter.id, now) >= self._replace_after
 
     def _plan_disconnected(self, now: float, voter: ObservedMember, surplus: str) -> Plan:
-        """Plan for a voter that does not respond. `surplus` says that there are too many voters, or is empty."""
+        """Return the plan for a voter that does not respond.
+
+        `surplus` is the text from `_describe_surplus`, which is empty unless there are too many voters.
+        """
         if voter.is_reached_by_any:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
 

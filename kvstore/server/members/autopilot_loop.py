@@ -43,12 +43,14 @@ class AutopilotLoop:
         self._autopilot = self._new_autopilot()
         self._priority = LeaderPriority(replica.config.leader_priority)
         self._applied_at_last_poll = 0  # this member's applied index at the previous poll
-        self._term = 0  # the term of the autopilot's observations, which a new term discards
+        # The term in which the autopilot made its observations. They are discarded when a new term begins.
+        self._term = 0
         self.plans: list[Plan] = []  # the plans of the last poll; empty while another member leads
 
     def successor(self) -> NodeId:
         """Return the voter that should take over from a stopping leader, or NO_NODE if none is preferred."""
-        voters = self._replica.node.status().configuration.voters  # the ranking may predate a removal
+        # Read the current voters, because a preferred member may have been removed since the last poll.
+        voters = self._replica.node.status().configuration.voters
         for member in self._priority.preferred:
             if member in voters and self._peers.answers(member):
                 return member

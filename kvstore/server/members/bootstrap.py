@@ -59,7 +59,8 @@ async def agree_on_members(
 
     Returns None if there is an existing cluster to join. There is no timeout. Raises JoinRefused.
     """
-    ticket = secrets.token_hex(16)  # by this, the member recognises its own response among those of --join
+    # The addresses in --join include this member's own. The ticket lets it recognise its own response.
+    ticket = secrets.token_hex(16)
     own = Founder(
         name=config.name,
         addresses=sorted(config.join),
@@ -143,7 +144,8 @@ def _step_beside_cluster(own: Founder, clusters: Mapping[int, str], may_restore:
     promised_id = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
     if promised_id in clusters or may_restore:
         return Step(Action.BOOTSTRAP, own.promise)  # the cluster exists, so all initial members have promised
-    other_id, url = list(clusters.items())[-1]  # any of them serves as the example
+    # If there are several clusters, the error message names only one of them.
+    other_id, url = list(clusters.items())[-1]
     return Step(
         Action.REFUSE,
         f"this member has promised to bootstrap {own.promise}, but {url} belongs to another cluster, {other_id:x}; "

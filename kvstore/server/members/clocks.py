@@ -247,7 +247,8 @@ class Clocks:
         self._correction = read_offset(self._replica.store)
         self._steer_entry_clock()
         if not self._knows_time and self._replica.leads:
-            self._replica.node.wake()  # so that the waiting first entry tries `prepare_to_stamp` again
+            # Wake the node, so that it calls `prepare_to_stamp` again for the first entry, which is still waiting.
+            self._replica.node.wake()
         # Without the readings of a majority, it is unknown whose clock is wrong.
         if self._knows_time and self._wall_bounds() is not None:
             self._log_skews()

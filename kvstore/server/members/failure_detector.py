@@ -33,7 +33,8 @@ class FailureDetector:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        # A higher incarnation overrides what was said of a member, so each start begins above all earlier ones.
+        # In gossip, a report with a higher incarnation number overrides older reports about the same member. So each
+        # start of the process uses numbers above those of all earlier starts.
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
         self._sending = Background()

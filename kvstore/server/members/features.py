@@ -174,7 +174,9 @@ class FeatureGate:
     # Raising the level of an existing cluster
 
     async def check_raising(self, name: str) -> None:
-        """Raise KvError unless the cluster has the newest level or can be raised to it. `name` is what needs it.
+        """Raise KvError unless the cluster has the newest level or can be raised to it.
+
+        `name` names the feature that needs the level, for the error message.
 
         The result is never cached, because a member may be rolled back as long as the level has not been raised.
         """
@@ -265,12 +267,13 @@ class FeatureGate:
         return valid
 
     async def run(self) -> None:
-        """While this member leads a cluster whose upgrade is complete but for the level, remind the operator."""
+        """While this member leads, remind the operator to raise the level once all members have been upgraded."""
         while not self.has_level:
             await asyncio.sleep(CHECK_SECONDS)
             if self._replica.leads and not self.has_level:
                 with suppress(KvError):
-                    await self.check_raising(name="")  # only a probe: its error is discarded
+                    # The feature needs no name, because the error is discarded. An error only skips the warning.
+                    await self.check_raising(name="")
                     log.warning(
                         "all members are upgraded, but the newest features and protections are off; "
                         "run `kvctl feature-level --raise` once you no longer need to roll back",
@@ -315,7 +318,7 @@ class FeatureGate:
             missing = [member for member in others if member not in views]
 
             level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
-            # No missing response could lower level 0 any further.
+            # Level 0 is the lowest level, so in that case the missing responses cannot change the result.
             is_decided = level == 0 or self._may_decide_without(missing, deadline)
             if is_decided and self._bootstrap_term == term:
                 self._set_first_level(level, views)
@@ -339,7 +342,8 @@ class FeatureGate:
         older = [self._peers.name_of(member) for member, view in views.items() if not _supports_newest_level(view)]
         if older:
             log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
-        self._first_request = FeatureLevel(level=level).SerializeToString()  # _NOTHING_TO_PREPEND for level 0
+        # Protobuf encodes level 0 as empty bytes, which equal _NOTHING_TO_PREPEND.
+        self._first_request = FeatureLevel(level=level).SerializeToString()
         replica.node.wake()
 
 

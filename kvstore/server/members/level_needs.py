@@ -1,6 +1,7 @@
 """Which feature level a client's request needs, and whether its user may make the cluster raise the level for it.
 
-Raising the level rules out a rollback. So a request that apply would deny anyway is denied here, before that happens.
+Raising the level rules out a rollback. So a request that the state machine would deny anyway is denied here, before the
+level is raised for it.
 
 A *feature level* says which kinds of log entries all members understand. An unset protobuf field reads as an empty
 message, so the code below can read the fields of every kind of request without first checking the kind.

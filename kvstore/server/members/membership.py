@@ -217,8 +217,9 @@ class Membership:
     async def promote(self, learner: int) -> None:
         """Promote a learner for the autopilot, if it and all voters respond now. Raises KvError.
 
-        The plan may be seconds old, and a connection outlives its peer. The larger quorum counts as soon as the change
-        is in the log, so with a voter and the learner dead, the cluster could not even take the change back.
+        The autopilot's plan may be seconds old, and a connection can seem open after its peer has died. The larger
+        quorum is required as soon as the change is in the log. So if a voter and the learner were both dead, the
+        cluster might not even be able to undo the change.
         """
         async with self._exclusive_change():
             needed = [voter.id for voter in self._peers.voters() if voter.id != self._replica.member_id]

@@ -169,12 +169,16 @@ class Peers:
         self._to_exchange: set[NodeId] = set()  # the peers with which to exchange lists next
         self._exchange_due = asyncio.Event()
 
-        # The state of each peer
-        self._connected: dict[NodeId, float] = {}  # when it connected
-        self._link_changed_at: dict[NodeId, float] = {}  # when it last connected or disconnected, or became known
-        self._refusals: dict[NodeId, PeerRefused] = {}  # the rejection that it has sent to this member
-        self._zones: dict[NodeId, str] = {}  # the zone that it reported when it last connected
-        self._priorities: dict[NodeId, int] = {}  # the leader priority that it last reported
+        # The time at which each connected peer connected.
+        self._connected: dict[NodeId, float] = {}
+        # The time at which each peer last connected or disconnected, or first became known.
+        self._link_changed_at: dict[NodeId, float] = {}
+        # The error with which each peer has rejected this member.
+        self._refusals: dict[NodeId, PeerRefused] = {}
+        # The zone that each peer reported when it last connected.
+        self._zones: dict[NodeId, str] = {}
+        # The leader priority that each peer last reported.
+        self._priorities: dict[NodeId, int] = {}
 
         calls.methods[MEMBERS] = self.answer
         self.refresh()
@@ -486,7 +490,8 @@ class Peers:
             has_subscriptions=True,
             has_prefix_ages=True,
             has_acks=True,
-            # A member that holds the level reports 0, and its real level as `held_level`.
+            # With --hold-feature-level, a member reports 0 as `feature_level`, and the level that it supports as
+            # `held_level`.
             feature_level=0 if self._replica.config.hold_feature_level else schema.LEVEL_NEWEST,
             held_level=schema.LEVEL_NEWEST if self._replica.config.hold_feature_level else 0,
             has_history_state=self._replica.store.get(schema.HISTORY) is not None,

@@ -137,7 +137,9 @@ def _find_own_member(config: ServerConfig, views: list[MemberView]) -> Joining:
             f"Add this one first (kvctl member add {quote(config.name)} --peer-urls={','.join(urls)}"
             f"{endpoints_of(client_urls)}), or correct --initial-advertise-peer-urls"
         )
-    if own.instance:  # the id of a data directory, which a member publishes at its first start
+    # `instance` is the id of a data directory, which a member publishes at its first start. So this member has run
+    # before, and has since lost its data.
+    if own.instance:
         raise JoinRefused(lost_data(f"{own.member.ID:x}", own.member.name, own.member.peerURLs, client_urls))
     return Joining.of(newest, own.member.ID)
 

@@ -1,6 +1,7 @@
 """--backup-on-bootstrap: what a member without data does if its destination holds backups.
 
-A member cannot tell its first start from one after the loss of its disk, but the destination and its peers can:
+A member cannot tell its first start from a start after the loss of its disk. So it checks the backup destination and
+queries its peers:
 
     the destination is empty              it bootstraps
     a peer knows it as started before     it has lost its disk alone, and must be replaced

@@ -35,7 +35,8 @@ class Destinations:
         self.local: Bucket | None = self.main
         self.local_identity: Identity | None = None  # set if `local` differs from `main`
         if config.backup_url and config.backup_dir:
-            # A folder for copies may be a temporary one. So a problem is only recorded, where `check` would raise.
+            # The folder for copies may be a temporary one. So this bucket uses `refresh`, which only records a problem
+            # with the folder, instead of `check`, which would raise an error.
             self.local_identity = Identity(config.backup_dir, config.data_dir)
             self.local = Bucket(config.backup_dir, self.local_identity.refresh)
 

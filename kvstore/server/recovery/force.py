@@ -85,7 +85,8 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         if not ClusterTable(store).cluster_id:
             raise RestoreError("its store is gone")
         tail = read_tail(path, store)  # the log entries that the store has not applied
-        # Right after a snapshot was installed, the log need not match the store, so its problems mean nothing.
+        # Right after a snapshot was installed, the log need not match the store, so problems in the log are ignored
+        # then.
         if tail.problems and folders.installed_index != store.applied_index:
             raise RestoreError(f"its log is damaged: {tail.problems[0]}")
         # Choose an index and a term beyond every entry, so that the next start resets the log.

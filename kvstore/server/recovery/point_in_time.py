@@ -37,7 +37,9 @@ from kvstore.state.command import encode_batch
 from raft.types import INDEX_MAX, Entry
 
 SECOND: Final = 10**9  # in nanoseconds
-LOSS_SECONDS: Final = 10  # a working shipper may be this far behind, so a time this close to the log's end is restored
+# A working shipper may be this far behind. So a target time is still accepted if it is at most this long after the end
+# of the shipped log.
+LOSS_SECONDS: Final = 10
 WARNING: Final = "Warning: "  # begins a note which says that the result may not be what was asked for
 
 
@@ -115,7 +117,8 @@ def _bases_for(chosen: Summary, target: Target) -> list[Base]:
     bases = [base for base in reversed(chosen.bases) if target.includes(base)]
     if not bases:
         oldest = chosen.bases[0]
-        rounded_up = oldest.time + SECOND - 1  # so that the time which is shown can be restored
+        # Round up to a whole second, so that the time in the message is one that can be restored.
+        rounded_up = oldest.time + SECOND - 1
         raise RestoreError(
             f"the oldest state in {location} is that of {shown_ns(rounded_up)} "
             f"(revision {oldest.revision}, entry {oldest.last}); choose a later one"
@@ -177,7 +180,8 @@ class _Rebuilding:
         def batches() -> Iterator[list[Entry]]:
             for batch in self._batches(store, before=INDEX_MAX):
                 yield list(takewhile(is_due, batch))
-                # `replay` has applied the batch by now. If some of it is left, that entry was after `time`.
+                # `replay` has applied the yielded entries by now. If they were not the whole batch, the next entry is
+                # later than `time`.
                 if store.applied_index < batch[-1].index:
                     return
 
@@ -267,7 +271,8 @@ class _Rebuilding:
         """Raise RestoreError if the replay stopped because of a gap in the log, or before the target revision."""
         index = store.applied_index
         revision = self._target.revision
-        # Any file beyond the replayed entries proves a gap. Each gives the index and the time at which that would end.
+        # Any file beyond the replayed entries proves that there is a gap. For each such file, note the last missing
+        # index before it and the file's time. The lowest index is where the gap ends.
         gap_ends = [(part.first - 1, part.time) for part in self._parts if part.last > index]
         gap_ends += [(base.last, base.time) for base in self._bases if base.last > index]
         state = f"{shown_ns(last_time(store))} (revision {store.current_revision})"
@@ -295,7 +300,8 @@ class _Rebuilding:
             return [WARNING + text] if lost_entries > 0 else []
         if time <= complete_until:
             return []
-        # An earlier release wrote no heartbeat, and a restore to a time at which it was idle must keep working.
+        # Earlier releases wrote no heartbeat, so their log may end early only because the cluster was idle. Without a
+        # heartbeat, the restore therefore only warns.
         if heartbeat.time and time > complete_until + LOSS_SECONDS * SECOND:
             raise RestoreError(f"{text}; `--from {self._location} --at latest` restores that state")
         return [WARNING + text]

@@ -61,7 +61,9 @@ def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX) -> Sourc
                     _check_store(path, store, before)
                     return await _catch_up(path, store, before)
             except StoreCorrupt as error:
-                cause = _cause_of(error).replace(f"{folder}/", "")  # the copy's path would mislead
+                # Remove the path of our temporary copy from the message, since the operator knows only the original
+                # store.
+                cause = _cause_of(error).replace(f"{folder}/", "")
                 raise RestoreError(
                     f"the store in {path} is corrupt ({cause}); restore from another member's directory or a backup"
                 ) from error

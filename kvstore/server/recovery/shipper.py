@@ -13,7 +13,7 @@ A member reports what the files at the destination can restore (coverage.py), no
 listing, base backups and pruning are separate tasks, so that a request that hangs holds up only one of them.
 
 A *timeline* is one cluster's folder at the destination. It has *base backups* of the whole state, *parts* with the log
-entries after them, and a heartbeat that says how far the cluster had come.
+entries after them, and a *heartbeat* file, which records the cluster's latest time and log index.
 """
 
 import asyncio
@@ -55,7 +55,9 @@ from raft.storage.base import LogStorage
 log = structlog.get_logger(__name__)
 
 SHIP_SECONDS: Final = 2.0
-HEARTBEAT_SECONDS: Final = 8.0  # below point_in_time.LOSS_SECONDS, so that a running cluster can be restored to now
+# The time between two heartbeats. It is below point_in_time.LOSS_SECONDS, so that the log of a running cluster can be
+# restored to the current time.
+HEARTBEAT_SECONDS: Final = 8.0
 CHECK_SECONDS: Final = 0.25  # how often the role and due work are checked; also the first delay of a retry
 FOLDER_SECONDS: Final = 5.0  # the time between two checks of a folder's identity
 PRUNE_SECONDS: Final = 3600.0
@@ -69,7 +71,8 @@ STALE_SECONDS: Final = 60.0  # a longer lag counts as stale; the alert KvstoreLo
 STANDBY_CHECKS: Final = 3  # a follower starts shipping after this many checks in a row find no new entries
 STEP_IN_SECONDS: Final = 3600.0  # how long a follower ships after taking over, unless a new term begins
 HELD_BYTES_MAX: Final = 256 << 20  # maximum bytes of unshipped Raft log that compaction retains
-LAG_SECONDS_MIN: Final = 0.001  # reported while any write cannot be restored, since a lag of 0 means that all can
+# The smallest lag that is reported while some write cannot be restored. A lag of 0 means that every write can be.
+LAG_SECONDS_MIN: Final = 0.001
 
 _NO_TIMELINE: Final = ""  # the timeline's name until the cluster has one
 _NOT_CACHED: Final = (0, 0)
@@ -80,8 +83,10 @@ class _Role(NamedTuple):
     """What this member does for the shipped log. Its tasks restart whenever that changes."""
 
     timeline: str
-    term: int  # 0 for a --backup-dir, which no election affects
-    ships: bool  # False while it stands by
+    # The Raft term. It is always 0 when shipping to a --backup-dir, because elections do not change the role then.
+    term: int
+    # False while this member stands by.
+    ships: bool
 
 
 @final
@@ -108,7 +113,8 @@ class LogShipper:
         config = replica.config
         self._is_shared = bool(config.backup_url)
         self._destinations = Destinations(replica)
-        # The backup job shares these buckets, so that it does not write to a folder that has vanished either.
+        # The backup job uses these buckets too. They check their folders, so the job cannot write to a folder that has
+        # vanished.
         self.destination = self._destinations.main
         self.local = self._destinations.local
         self._is_enabled = self.destination is not None and bool(config.backup_log_retention)
@@ -396,7 +402,10 @@ class LogShipper:
         self._takeover_until = self._replica.now() + STEP_IN_SECONDS
 
     async def _ship(self, root: Bucket, coverage: Coverage | None) -> None:
-        """Run the tasks of a shipping member. Without a timeline, only propose one, which changes the role."""
+        """Run the tasks of a shipping member.
+
+        If the cluster has no timeline yet, only propose one. `_supervise` then sees a new role and calls this again.
+        """
         if coverage is None:
             await self._retry(lambda: self._begin_timeline(replaces=_NO_TIMELINE), RETRY_SECONDS_MAX)
             return
@@ -416,7 +425,7 @@ class LogShipper:
         await self._repeat(writer.ship, SHIP_SECONDS, RETRY_SECONDS_MAX)
 
     async def _write_heartbeat(self, writer: TimelineWriter) -> None:
-        """Store a heartbeat, and report if that is refused, since the lag does not show it."""
+        """Store a heartbeat. If the destination refuses it, record the problem, because the lag would not show it."""
         try:
             await writer.write_heartbeat()
         except BucketError as error:
@@ -512,7 +521,10 @@ def _reason_of(error: Exception) -> str:
 
 
 async def _watch_folder(identity: Identity) -> None:
-    """Check a folder regularly, so that it is known before the first backup job, and its problem is up to date."""
+    """Check a folder's identity regularly, and log each new problem.
+
+    This records the identity before the first backup job runs, and keeps `identity.problem` up to date.
+    """
     logged = ""
     while True:
         await in_daemon_thread(identity.refresh)

@@ -44,10 +44,12 @@ T = TypeVar("T")
 # A new base backup is due when the log shipped since the last backup is larger than both RENEW_BYTES and that backup.
 # For a smaller log, copying the store would cost more than replaying the log.
 RENEW_BYTES: Final = 256 << 20
-RENEW_PARTS: Final = 10_000  # a new base backup is also due after this many parts,
-RENEW_SECONDS: Final = 86_400.0  # or when the parts span this long
+# A new base backup is also due after RENEW_PARTS parts, or when the parts span RENEW_SECONDS.
+RENEW_PARTS: Final = 10_000
+RENEW_SECONDS: Final = 86_400.0
 COUNT_SECONDS: Final = 0.05  # how long an upload waits for a new key count before it uses the previous count
-_UNENCRYPTED: Final = b""  # stands for the key of a readable file that has none
+# Stands for the key of an unencrypted file. None cannot be used, since it means that a file is unreadable.
+_UNENCRYPTED: Final = b""
 
 
 class Diverged(Exception):
@@ -139,7 +141,9 @@ class TimelineWriter:
         self._shipped_fingerprint = ""  # the fingerprint of entry `shipped_index`, if it is known
         self._encryption_keys = _EncryptionKeys(key=None)  # `resume` reads the real key
         self._is_base_requested = False  # set when the encryption key has changed, or a file cannot be read
-        self._own_parts: set[Part] = set()  # the parts that are taken to be of this cluster, not of a clone
+        # The parts that this member has written or already accepted. They are not checked again for coming from a
+        # clone.
+        self._own_parts: set[Part] = set()
         self._lacks_room_for_base = False
         self._shipping = asyncio.Lock()  # held from reading entries until their part is stored
         self._renewing = asyncio.Lock()
@@ -185,14 +189,17 @@ class TimelineWriter:
     async def _check_for_clone(self) -> None:
         """Compare the newest parts that this member has not written with its own log. Raises Diverged.
 
-        A cloned machine ships to the same timeline. If it is behind this cluster, only its entries give it away.
+        A cloned machine ships to the same timeline. If the clone is behind this cluster, the indexes of its parts look
+        plausible, and only a comparison of the entries can detect it.
         """
         listed = set(self._coverage.parts)
         is_resuming = self.shipped_index == 0
         if not is_resuming:  # `resume` compares the last part itself
             foreign = sorted(listed - self._own_parts)
             with suppress(Forbidden):
-                for part in foreign[-2:]:  # two, since the newest may be the one that this member is uploading
+                # Check the last two parts, because the newest may be this member's own, whose upload has not returned
+                # yet.
+                for part in foreign[-2:]:
                     await self._verify_last_entry(part, keys=(), with_body=False)
         self._own_parts |= listed
         self._own_parts.intersection_update(self._coverage.parts)  # forget the parts that are no longer listed
@@ -216,7 +223,8 @@ class TimelineWriter:
         """Request a new base backup unless the newest one is readable and has the current encryption key."""
         while (base := self._coverage.base) is not None:
             base_key = await self._read_or_discard(base, partial(_encryption_key_of, self._timeline, base, keys))
-            if base_key is None:  # it was discarded, and `coverage.base` is now the next older one
+            # None means that the base backup was discarded as unusable. `coverage.base` is then the next older one.
+            if base_key is None:
                 self._is_base_requested = True
                 continue
 
@@ -399,7 +407,8 @@ class TimelineWriter:
     async def drop_past(self) -> None:
         """Write a new base backup, and delete every file from before it."""
         async with self._renewing:
-            # If base backups exist, write their replacement first. Otherwise, the old files are not restorable anyway.
+            # If there are base backups, write a new one before deleting them. Without any base backup, the old files
+            # cannot be restored anyway.
             if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:

@@ -124,7 +124,8 @@ class Batcher(ProposalSource):
 
         self.sequence = 0  # the sequence number of the newest request
         self._pending: dict[int, _PendingRequest] = {}  # all requests without a response, by sequence, oldest first
-        self._own_queue: deque[_PendingRequest] = deque()  # not taken by the node yet; some may have timed out
+        # The requests of our own clients that the node has not taken yet. Some of them may have timed out.
+        self._own_queue: deque[_PendingRequest] = deque()
         self._own_bytes = 0
         self._forwarded: deque[bytes] = deque()  # encoded Requests
         self._forwarded_bytes = 0
@@ -276,7 +277,8 @@ class Batcher(ProposalSource):
         if not requests:
             return []
 
-        if level_request:  # it gets sequence 0, since nobody waits for its result
+        # The request for the feature level gets sequence number 0, since no caller waits for its result.
+        if level_request:
             encoded = encode_tail(
                 self._request_prefix,
                 Op.FEATURE_LEVEL,

@@ -2,8 +2,8 @@
 
     tag = digest of the request + generation + idempotency key
 
-The digest tells a repeat from another request with the same key. The *generation* is the time bucket of a key that
-begins with a timestamp, and OPAQUE for any other key.
+The digest distinguishes a retry from a different request with the same key. The *generation* is the time bucket of a
+key that begins with a timestamp, and OPAQUE for any other key.
 """
 
 import re
@@ -64,7 +64,7 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
 def _canonical(method: bytes, raw: bytes) -> bytes:
     """Encode the method and the request as our Python client would. `raw` must be a valid request.
 
-    A repeat from another client, which may encode the request differently, then has the same digest.
+    A retry from another client, which may encode the request differently, then has the same digest.
     """
     request = _MESSAGES[method].FromString(raw)
     if isinstance(request, IncrementRequest):

@@ -9,8 +9,9 @@ latency. Read rounds and keep-alives linger in the same way.
 Some clients do not send another request. After a wait that times out, the next batch is sent at once; after a second
 such wait the next two are, then four, and so on.
 
-With pipelining, only a batch of more than FEW responses starts a wait. Requests that arrive at a steady rate would fill
-each wait, although their clients were not waiting for those responses, and so would go on delaying each other.
+With pipelining, which means that several entries may be in flight, only a batch of more than FEW responses starts a
+wait. Otherwise, requests from independent clients that arrive at a steady rate would make every wait succeed. No wait
+would then ever be skipped, and those requests would keep delaying each other.
 """
 
 import asyncio
@@ -46,7 +47,8 @@ class BatchLinger:
             self._skips -= 1
             return
 
-        self._target = min(waiting + count - count // 4, ENOUGH)  # wait for only 3/4, as some clients send no more
+        # Wait for only three quarters of the clients that got a response, because some will send no further request.
+        self._target = min(waiting + count - count // 4, ENOUGH)
         seconds = 2 * WAIT_SECONDS if count > FEW else WAIT_SECONDS
         self._timer = self._later(seconds, self._give_up)
 

@@ -101,7 +101,8 @@ async def compact_down_to(replica: Replica, size: int) -> None:
     """Compact so that at most `size` bytes of old revisions are left, counting deleted keys. Raises KvError."""
     store = replica.store
     revisions = range(store.compact_revision + 1, store.current_revision + 1)
-    old_bytes = store.live.total - store.live.keys  # all that is not compacted, less the current keys
+    # The old revisions are everything that has not been compacted, except for the current keys.
+    old_bytes = store.live.total - store.live.keys
     if not revisions or old_bytes <= size:
         return
 

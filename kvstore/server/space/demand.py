@@ -37,7 +37,8 @@ class Demand:
 
     queues: Counter[str] = field(default_factory=Counter)  # bytes, by queue
     messages: Counter[bytes] = field(default_factory=Counter)  # bytes, by the message's key
-    other_bytes: int = 0  # they take room too, but are no reason for a refusal by themselves
+    # All remaining bytes. They count towards `size`, but a request that adds only these is not refused.
+    other_bytes: int = 0
     is_new_work: bool = False  # False if the request continues work that the cluster has accepted
     is_report: bool = False  # whether a worker reports the outcome of a task, which a refusal must not lose
 
@@ -54,7 +55,8 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
     demand = Demand(messages=_message_sizes(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
 
-    if command.HasField("feed"):  # messages for a consumer group; their dispatcher has checked for room
+    # This command dispatches messages to a consumer group. The dispatcher has already checked that there is room.
+    if command.HasField("feed"):
         demand.other_bytes = command.feed.ByteSize() + TASK_BYTES * len(command.feed.changes)
     elif command.HasField("complete"):
         is_attempt_running = _add_completion(demand, store, lifecycle, command.complete)
@@ -69,7 +71,8 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
         has_only_duplicates = command.submit.tasks and not demand.queues
         is_repeated_submission = has_only_duplicates and not command.submit.skip_duplicates
         if is_repeated_submission:
-            return Demand()  # its txn does not run either
+            # A repeated submission does not run its txn either, so it adds nothing.
+            return Demand()
         if command.HasField("set_schedule"):
             schedule = command.set_schedule.schedule
             demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
@@ -106,7 +109,8 @@ def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
     if stored is None:
         stored = read_schedule(rows, schedule.name)
-    if stored is None or stored.task.queue != schedule.task.queue:  # the plain name may be another team's
+    # The schedule under the plain name may belong to another team's queue. In that case this schedule is new.
+    if stored is None or stored.task.queue != schedule.task.queue:
         return schedule.ByteSize()
     return max(0, schedule.task.ByteSize() - stored.task.ByteSize())
 
@@ -151,7 +155,9 @@ def _add_completion(demand: Demand, store: MvccStore, lifecycle: Lifecycle, comp
     if attempt is None:
         return False
 
-    demand.is_report = not is_subscription(attempt.queue)  # a consumer can acknowledge without its writes instead
+    # A consumer's completion does not count as a report. If it is refused, the consumer can still acknowledge the
+    # message without its writes.
+    demand.is_report = not is_subscription(attempt.queue)
     if len(completion.result) > ACKNOWLEDGEMENT_BYTES:
         # A child's result is also copied into its parent's journal.
         copies = 2 if attempt.task.HasField("parent") else 1

@@ -115,7 +115,8 @@ class HistoryPruner:
         if store.versions_missing_until:
             return  # what an earlier version compacted is still being indexed, so the history's size is unknown
 
-        # The messages that topics have dropped go first, or they would push other changes out of the history.
+        # First prune the messages that the limits of topics have dropped. Otherwise they would count against the
+        # history's size limit, and other changes would be pruned in their place.
         await self._prune_dropped_messages()
 
         bytes_before = self.bytes
@@ -145,7 +146,8 @@ class HistoryPruner:
         """Record how much history before `policy_horizon` has been kept for subscriptions."""
         prefix_holds = self.subscriptions.prefix_holds
         slowest = self.subscriptions.slowest
-        # What single prefixes hold is counted separately, so it must not count as overdue for all keys too.
+        # The history that is held for single prefixes is counted in `_held_for_prefixes`. Leave it out of
+        # `_held_for_all_keys`, so that it is not counted twice.
         sparing_prefixes = prefix_holds.lowered(policy_horizon, policy_horizon)
         self._held_for_all_keys = held_bytes(self._replica.store, sparing_prefixes)
         self._held_for_prefixes = prefix_holds.granted_bytes
@@ -193,7 +195,9 @@ class HistoryPruner:
             return due_revision(store, policy, now)
 
         size_limit = policy.bytes
-        if prunes_counters:  # the other keys get a margin, so that the counters do not push their history out
+        # Raise the size limit by a margin, so that the counters' increments do not cause the history of other keys to
+        # be pruned.
+        if prunes_counters:
             size_limit += policy.bytes // SPARED_PARTS
         # Both the written bytes and the measured size may be too high, so use the one that prunes less.
         by_written_bytes = due_revision(store, HistoryBudget(bytes=policy.bytes), now)

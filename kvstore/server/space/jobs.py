@@ -23,7 +23,8 @@ from kvstore.server.space.topic_keys import TopicKeyReclaimer
 from kvstore.server.space.topic_limits import TopicLimiter
 
 FOLLOWER_SHARE: Final = 0.85  # a follower reclaims above this share of its quota, before it would refuse producers
-SCAN_REST_FACTOR: Final = 9  # a job that scans takes at most a tenth of the time
+# A job that scans rests this many times as long as its step took, so it runs for about a tenth of the time.
+SCAN_REST_FACTOR: Final = 9
 
 
 @final
@@ -92,7 +93,7 @@ class SpaceJobs:
         return jobs
 
     def applied(self) -> None:
-        """Wake the jobs for which an applied batch may have made work."""
+        """Wake the jobs that may have new work, now that a batch has been applied."""
         self.meter.applied()
         if self._quota.needs_reclaiming:
             self._compaction_due.set()

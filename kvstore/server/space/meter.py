@@ -135,7 +135,8 @@ class Meter:
 
         if not command.backlogs or not self._replica.leads:
             return
-        self.report_due.set()  # report again, in case this proposal is postponed
+        # Schedule another report, because this one may be postponed below.
+        self.report_due.set()
         if may_propose:
             self._reported_at = self._replica.now()
             await self._replica.propose_one(Op.QUOTA, command.SerializeToString(), MEMBER.user, MEMBER.revision)
@@ -161,7 +162,8 @@ class Meter:
         unindexed = await self._unindexed.measure(to_scan)
         measurements = []
         for prefix in sorted(queues):
-            # `backlog_bytes` reads the scan's result from its argument while there is no complete index.
+            # Until the index is complete, the function `backlog_bytes` takes the size from the quota that it is given.
+            # So the result of the scan is stored there first.
             measured = PrefixQuota(prefix=prefix, backlog_bytes=unindexed.get(prefix, 0))
             measured.backlog_bytes = max(backlog_bytes(ledger, measured), 0)
             measured.finished_bytes = max(finished_bytes(ledger, measured), 0)

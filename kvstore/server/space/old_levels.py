@@ -35,7 +35,10 @@ _KINDS_THAT_AFFECT_SIZE: Final = (TASKS, ENDS, UNSUCCESSFUL, HEADS)
 
 
 def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, int]:
-    """Return the sizes to which the nearly full quotas are pruned, since at level 7 finished tasks would fill them."""
+    """Return, by prefix, the size to which each nearly full quota is pruned.
+
+    At level 7, finished tasks count against a quota's `max_bytes`, so without pruning they would fill the quota.
+    """
     limits = {}
     for quota in quotas:
         if not quota.max_bytes:
@@ -58,14 +61,17 @@ async def delete_oldest_tasks(replica: Replica, bytes_to_free: int) -> int:
         if timers:
             size_before = store.task_bytes
             await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
-            freed += max(size_before - store.task_bytes, TASK_BYTES * len(timers))  # new tasks may have arrived
+            # New tasks may have arrived meanwhile and hidden the decrease, so count at least TASK_BYTES for each
+            # deleted task.
+            freed += max(size_before - store.task_bytes, TASK_BYTES * len(timers))
         if freed >= bytes_to_free:
             break
     return freed
 
 
 class _CountedTask(NamedTuple):
-    prefixes: list[bytes]  # those whose backlogs include the task
+    # The prefixes whose backlogs include the task.
+    prefixes: list[bytes]
     size: int
 
 

@@ -113,7 +113,8 @@ class PrefixHolds:
         quotas = self._store.quotas
         for length in reversed(quotas.lengths):
             prefix = hold.low[:length]
-            has_upper_bound = bool(prefix.strip(b"\xff"))  # no key follows the keys of a prefix of 0xff bytes
+            # A prefix that consists only of 0xff bytes has no upper bound, since no key sorts after all of its keys.
+            has_upper_bound = bool(prefix.strip(b"\xff"))
             if prefix in quotas.prefixes and has_upper_bound and hold.high <= schema.after(prefix):
                 return prefix
         return None

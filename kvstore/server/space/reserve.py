@@ -1,4 +1,4 @@
-"""Keeps queues and topics from filling the store, so that keys, locks and acknowledgements still work.
+"""Keeps queues and topics from filling the store, so that a *reserve* is left for keys, locks and acknowledgements.
 
 A request that adds to a queue or a topic is refused if it would fill the store beyond a share of its quota. Work that
 is under way may go further than new work, which gives it room to finish. A *tenant* is a team's queues together, or any
@@ -69,17 +69,22 @@ class Reserve:
 
     @property
     def is_near(self) -> bool:
-        """Whether the requests in flight could reach the reserve. Only then must proposals pass through `admit`."""
+        """Whether the requests in flight could fill the store so far that some must be refused.
+
+        Only then must proposals pass through `admit`.
+        """
         return self.is_crowded(WAITING_BYTES_MAX)
 
     def is_crowded(self, added: int) -> bool:
-        """Whether `added` more bytes would take the store to where it refuses its large tenants."""
+        """Whether `added` more bytes would fill the store so far that new work of large tenants is refused."""
         return not self._fits(added, LARGE_TENANTS.new_work)
 
     def admit(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that leave the reserve free, and refuse the others."""
         if self._quota.has_alarm:
-            return proposals  # the reserve is gone, and the alarm lets through only what drains the queues
+            # No reserve is left to protect. The NOSPACE alarm already refuses everything but the requests that drain
+            # queues.
+            return proposals
         return [proposal for proposal in proposals if self._admit_or_refuse(proposal)]
 
     def has_room(self, queue: str, size: int, planned: int) -> bool:
@@ -88,7 +93,7 @@ class Reserve:
 
     def _admit_or_refuse(self, proposal: Proposal) -> bool:
         """Count the proposal as in flight and return True, or fail it and return False."""
-        # Searching the encoded request for the prefix of topics spares ordinary writes the decoding.
+        # Ordinary writes need not be decoded: a search of the encoded request shows that they name no topic key.
         if proposal.op not in (Op.TASK, Op.KEYS) and TOPIC_KEYS not in proposal.raw:
             return True
         try:
@@ -99,7 +104,8 @@ class Reserve:
         demand = demand_of(request, self._replica.store, self._replica.tasks.lifecycle)
         # The queues of built-in jobs are exempt, so that a nearly full store still runs backups.
         is_producer = bool(demand.messages) or not all(map(is_job_queue, demand.queues))
-        # A message replaces the one with its key, so it counts only as far as it exceeds the one in flight.
+        # A message replaces the previous message with the same key. So if such a message is in flight, only the bytes
+        # by which the new one is larger count.
         for key, size in demand.messages.items():
             demand.messages[key] = max(size - self._in_flight.messages[key], 0)
 

@@ -19,10 +19,14 @@ from typing import Final, NamedTuple, TypeVar
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.quota_pb2 import TopicLimits
 
-# These are shares of the store's quota.
-HIGH_SHARE: Final = 0.8  # from here on, the store is nearly full
-TASK_TARGET_SHARE: Final = 0.7  # tasks are pruned until the store is down to this
-TOPIC_TARGET_SHARE: Final = 0.6  # the same for topic keys; it is lower, because each round reads all of them
+# The next four constants are shares of the store's quota.
+# At this share or above, the store counts as nearly full.
+HIGH_SHARE: Final = 0.8
+# Finished tasks are pruned until the store has shrunk to this share.
+TASK_TARGET_SHARE: Final = 0.7
+# Topic keys are deleted until the store has shrunk to this share. It is lower than the target for tasks, because each
+# round reads all topic keys and so should be rare.
+TOPIC_TARGET_SHARE: Final = 0.6
 # Above this, a large tenant's finished tasks are pruned even within the slack (see below). Otherwise they could hold
 # the store at a size at which reserve.py refuses that tenant's new results.
 CROWDED_SHARE: Final = 0.88
@@ -45,10 +49,14 @@ class Policies:
 
 class QueueUsage(NamedTuple):
     name: str
-    prunable_bytes: int  # what pruning its finished tasks would free; those with a `keep` of their own stay
-    tenant: bytes  # queues with the same tenant share one part of the store (tenants.py)
-    prefixes: Sequence[bytes] = ()  # of the quotas that cover it
-    is_large: bool = False  # whether its tenant has a large part of the store (tenants.py)
+    # The bytes that pruning the queue's finished tasks would free. Tasks that have their own `keep` are not pruned.
+    prunable_bytes: int
+    # Queues with the same tenant share one part of the store (tenants.py).
+    tenant: bytes
+    # The prefixes of the quotas that cover the queue.
+    prefixes: Sequence[bytes] = ()
+    # Whether the queue's tenant has a large part of the store (tenants.py).
+    is_large: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,8 +79,10 @@ class Deletions:
     topics: Sequence[TopicLimits]  # drop the messages beyond these limits
     task_bytes: dict[str, int]  # by queue: prune this much of its oldest finished tasks
     old_bytes_kept: int | None = None  # compact all but this much of the old revisions; None: do not compact
-    topic_key_bytes: int = 0  # delete this much of the topic keys with the oldest messages
-    topic_key_bytes_kept: int = 0  # but leave at least this much of them
+    # Delete this many bytes of topic keys, beginning with the keys whose messages are oldest.
+    topic_key_bytes: int = 0
+    # Leave at least this many bytes of topic keys, even if `topic_key_bytes` asks for more.
+    topic_key_bytes_kept: int = 0
 
 
 def plan(usage: Usage, policies: Policies) -> Deletions:

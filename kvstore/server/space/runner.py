@@ -23,10 +23,12 @@ class Job:
 
     name: str  # completes "could not ..." in the log
     step: Callable[[], Awaitable[bool | None]]  # returns True if it is making progress; raises KvError
-    pause_seconds: float = 0  # the least seconds between two steps
-    # Unless the step has returned True, the job then waits longer:
-    rest_factor: float = 0  # for this multiple of the step's duration,
-    idle_seconds: float = 0  # and then for these seconds, or until `wakeup` is set
+    # The minimum time between two steps.
+    pause_seconds: float = 0
+    # After a step that made no progress, the pause grows to `rest_factor` times the step's duration. The job then waits
+    # for another `idle_seconds`, or until `wakeup` is set.
+    rest_factor: float = 0
+    idle_seconds: float = 0
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
 
 

@@ -174,7 +174,7 @@ async def queued_messages(store: MvccStore, name: str, budget: Budget) -> list[Q
 def droppable(messages: list[QueuedMessage], retention_floor: int) -> list[QueuedMessage]:
     """Return the messages that may be removed from their queue.
 
-    A topic's limits spare a message while a consumer works on it, or a lagging group might never finish any message.
+    A topic's limits spare a message while a consumer works on it. Otherwise a lagging group might never finish one.
     The retention policy makes no such exception.
     """
     selected = []
@@ -191,5 +191,8 @@ def first_kept_revision(horizon: Horizon, subscription: Subscription) -> int:
 
 
 def deferred_revisions(subscription: Subscription) -> list[int]:
-    """Return the next revision of each slow key. Such a key has its own offset, so that it does not block others."""
+    """Return the next revision of each deferred key.
+
+    A key is deferred if its messages are processed slowly. It then has its own offset, and does not block other keys.
+    """
     return [next_revision(key.place) for key in subscription.deferred]

@@ -82,7 +82,8 @@ class Series:
 
         Returns 0 if the topic reaches neither limit. A limit of 0 means no limit.
         """
-        # The topic reaches a limit from each of its oldest points on. Count those points.
+        # For each limit, count the points from which the remaining messages still reach that limit. These are always
+        # the oldest points, so the last of them is where the topic should begin.
         points_by_count = 0
         if messages:
             excess_messages = self._total_messages - messages

@@ -20,7 +20,9 @@ from kvstore.state.tasks.timer_rows import MILLISECOND
 log = structlog.get_logger(__name__)
 
 TASKS_MAX: Final = 250  # maximum number of tasks per proposal
-BYTES_MAX: Final = PRUNED_BYTES_MAX // 4  # their size, well below where apply would leave some out
+# The maximum total size of the tasks in one proposal. It is well below PRUNED_BYTES_MAX, beyond which the state machine
+# would skip some of the tasks.
+BYTES_MAX: Final = PRUNED_BYTES_MAX // 4
 LOG_SECONDS: Final = 60.0
 
 
@@ -50,7 +52,7 @@ class TaskPruner:
     async def _prune_queue(self, queue: str, needed: int) -> int:
         if self._replica.store.feature_level < schema.LEVEL_TASK_INDEX:
             return await delete_oldest_tasks(self._replica, needed)
-        # A cancelled task may yet be retried, so it goes last.
+        # A cancelled task may still be retried, so cancelled tasks are pruned only after the successful ones.
         freed = await self._prune_oldest(queue, DONE, needed)
         freed += await self._prune_oldest(queue, CANCELLED, needed - freed)
         return freed

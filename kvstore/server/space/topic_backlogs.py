@@ -105,7 +105,8 @@ class TopicBacklogs:
         """Return the event row of the subscription's first unread message. Dispatched messages count as read."""
         offset = offset_of(self._store, subscription)
         row = max(row_after(offset), schema.event_from(resume_revision(subscription, offset)))
-        for deferred_key in subscription.deferred:  # a slow key has an offset of its own, behind the subscription's
+        # A key whose messages are processed slowly is deferred: it has its own offset, behind that of the subscription.
+        for deferred_key in subscription.deferred:
             row = min(row, row_after(deferred_key.place))
         first_revision = self._store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
         return max(row, schema.event_from(first_revision))  # pruned messages do not count

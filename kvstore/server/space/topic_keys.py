@@ -31,8 +31,10 @@ log = structlog.get_logger(__name__)
 KEYS_MAX: Final = 500  # maximum number of keys per proposal
 BYTES_MAX: Final = 1 << 20  # maximum key and value bytes per proposal; its compares read all of them
 AGE_BITS: Final = 8  # ages are rounded to this many significant bits, to keep their histogram small
-MANY_KEYS: Final = 256  # a topic with this many keys is searched through its recent events instead
-REST: Final = 10  # after a search that finds little to delete, none begins for this many times its duration
+# If a topic has this many keys, `delete_all` finds them through the recent events instead of scanning all keys.
+MANY_KEYS: Final = 256
+# After a search that finds little to delete, the next search waits for this many times the duration of that search.
+REST: Final = 10
 
 
 class _Key(NamedTuple):

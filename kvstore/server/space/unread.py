@@ -198,4 +198,6 @@ def may_hide_unread(store: MvccStore, search: Search) -> bool:
     kv = KeyValue.FromString(event_kv(event))
     if kv.version == 2:  # the only earlier change is the key's creation, whose revision is known
         return kv.create_revision > search.offset.revision
-    return kv.version > 2  # version 1 has no earlier change; beyond 2, their revisions are unknown
+    # A key at version 1 has no earlier change. Above version 2, the revisions of the earlier changes are unknown, so
+    # any of them may be unread.
+    return kv.version > 2

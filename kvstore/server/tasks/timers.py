@@ -61,7 +61,10 @@ class _SkippedRuns:
         self._counts_before = {name: self._count(name) for name in names}
 
     def report(self) -> None:
-        """Log the schedules whose counts have grown. Those found within LOG_SECONDS of a line go into the next one."""
+        """Log the schedules that have skipped a run since `before_proposal`.
+
+        At most one line is logged every LOG_SECONDS. Schedules that skip a run in between appear in the next line.
+        """
         counts_before = self._counts_before
         self._counts_before = {}
         for name, count_before in counts_before.items():
@@ -91,7 +94,7 @@ class _RunTimeouts:
     """
 
     def __init__(self) -> None:
-        # Both are times of the event loop.
+        # Both times are read from the event loop's clock.
         self._polled_at = -math.inf
         self._grace_ends_at = 0.0
 
@@ -159,8 +162,8 @@ class TaskClock:
     def _collect_due(self, now: int) -> TasksDue:
         """Collect the next proposal, and set `_has_more`.
 
-        It has the attempts that have timed out, the queues that a limit no longer blocks, and the timers that are due.
-        For each schedule among those, `next` has the time of the following run.
+        The proposal has the attempts that have timed out, the queues that a limit no longer blocks, and the timers that
+        are due. For each schedule whose timer is due, the field `next` has the time of the following run.
         """
         ledger = self._tasks.ledger
         timers = self._scan_due_timers(now)
@@ -193,7 +196,8 @@ class TaskClock:
     def _log_if_dead_letter(self, rows: TaskRows, timer: bytes, value: bytes) -> None:
         if self._replica.now() >= self._log_at and deletes_dead_letter(rows, timer, value):
             self._log_at = self._replica.now() + LOG_SECONDS
-            task_id = value[1:].decode()  # after the timer's kind
+            # The first byte of the value is the timer's kind.
+            task_id = value[1:].decode()
             log.info("deleting dead letters whose time to be kept has ended", first=task_id)
 
     def _reserve_room(self, name: str, reserved_sizes: list[int]) -> bool:
