@@ -48,7 +48,8 @@ async def delete_keys(
     buffered_chunks: list[_Chunk] = []  # keys buffered until it is known whether the delete is big
     count = 0
     deleted_bytes = group.deleted_bytes
-    # What came before counts too: this request's changes or the group's single deletions, whichever are more.
+    # Earlier changes count towards BIG_DELETE too. Take the number of changes that this request has made, or the number
+    # of keys that the write group has deleted one by one, whichever is larger.
     earlier_changes = max(group.request_changes, len(group.deleted_keys))
     deletion_writer = _DeletionWriter(group, budget)
     is_big = False
@@ -94,7 +95,8 @@ async def revoke(group: WriteGroup, lease: int) -> None:
 
     for key in _with_prefetching(group, group.leases.keys(lease)):
         kv = group.get_latest(key)
-        if kv is not None and lease_of(kv) == lease:  # the lease's index may list keys that have left it
+        # The lease's index may still list keys that are no longer bound to the lease.
+        if kv is not None and lease_of(kv) == lease:
             keys.append(key)
             kvs.append(kv)
             size += len(kv)
@@ -140,7 +142,7 @@ async def _delete_each(group: WriteGroup, keys: list[bytes], kvs: list[bytes], b
 
 @final
 class _KeyScan:
-    """Scans the live keys of a range, as fast as is safe.
+    """Scans the live keys of a range, using a faster iterator where that is possible.
 
     The first chunk comes from an ordinary scan. If that scan has no rows to filter out, the next chunks come from
     `Engine.unchecked_rows`, which is twice as fast but stops silently at a read error. So an ordinary scan takes over

@@ -111,7 +111,10 @@ def without_value(kv: bytes) -> bytes:
 
 
 def is_erased(event: bytes) -> bool:
-    """Whether an erasure has removed the event's value. A value may end like the flag, so a match is parsed."""
+    """Whether an erasure has removed the event's value.
+
+    An ordinary value may end in the same bytes as ERASED_TAIL, so an event with that ending is parsed to make sure.
+    """
     return event.endswith(ERASED_TAIL) and KeyValue.FromString(event_kv(event)).erased
 
 
@@ -139,7 +142,10 @@ def split_by_size(items: list[bytes], bytes_max: int) -> list[list[bytes]]:
 
 
 def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> bytes:
-    """An encoded RangeResponse: kvs = 2, more = 3, count = 4. header: the encoded field, or b""."""
+    """Encode a RangeResponse, in which `kvs`, `more` and `count` have the field numbers 2, 3 and 4.
+
+    `header` is the encoded header field, or is empty if the response has no header.
+    """
     parts = [header]
     for kv in kvs:
         parts += (b"\x12", varint(len(kv)), kv)

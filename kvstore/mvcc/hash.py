@@ -58,7 +58,8 @@ async def corrupt_key(reader: Reader) -> bytes | None:
                 return key
             await budget.pause_if_spent()
         await budget.pause_if_spent()
-    return live.peek()  # a live key that is left over has no put among the versions
+    # Any key that remains in `latest` is corrupt, because `versions` has no matching put.
+    return live.peek()
 
 
 def _event(reader: Reader, version: Version) -> bytes | None:

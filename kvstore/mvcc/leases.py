@@ -34,7 +34,8 @@ from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
-_NOT_REVOKED: Final = 0  # in place of the revision of a large revoke, if only bindings are stale
+# Stored instead of the revision of a large revoke if only the lease's bindings (its `k` rows) are stale.
+_NOT_REVOKED: Final = 0
 _ROW: Final = Struct(">qq")
 _KEY_AT: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
 

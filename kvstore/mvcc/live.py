@@ -31,7 +31,8 @@ from kvstore.mvcc.scans import Scan
 KEY_BYTES: Final = 64  # added to the size of each live KeyValue, for the keys of its rows
 LEASE_BYTES: Final = 64
 MARK_BYTES: Final = 64 << 10
-NO_MARK: Final = (0, -1)  # (`keys`, `written`) if no mark exists; the -1 makes `compacted` ignore it
+# The sizes (`keys`, `written`) that stand for a missing mark. `LiveBytes.compacted` ignores them because of the -1.
+NO_MARK: Final = (0, -1)
 _CHUNK: Final = 1024
 
 _LIVE: Final = Struct(">qqqq")

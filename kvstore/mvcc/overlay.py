@@ -33,7 +33,7 @@ def add_interval(intervals: list[bytes], low: bytes, high: bytes) -> None:
     first = bisect_left(intervals, low)
     last = bisect_right(intervals, high)
 
-    # An odd position lies within an existing interval, whose own bound then stays.
+    # At an odd position, the new bound lies within an existing interval. That interval's bound is kept instead.
     bounds = []
     if first % 2 == 0:
         bounds.append(low)

@@ -89,7 +89,8 @@ class QuotaChanges:
         self.users = table.users
         self._lengths = table.lengths
         self._edited: dict[bytes, PrefixQuota] = {}  # copies of the quotas that this write group has changed
-        self._rows: dict[bytes, bytes | None] = {}  # the changed rows of users and of removed prefixes
+        # The rows of changed user quotas and of removed prefix quotas. A value of None deletes the row.
+        self._rows: dict[bytes, bytes | None] = {}
 
     def quota(self, prefix: bytes) -> PrefixQuota:
         return self._edited[prefix] if prefix in self._edited else self.prefixes[prefix]

@@ -29,7 +29,8 @@ from kvstore.mvcc.store import ReadView
 RANGE_VERSIONS: Final = 1000  # once a range has this many versions, it ends at the next key boundary
 RANGE_BYTES: Final = 1 << 20  # a hashed range also ends at this size
 _CHUNK: Final = 128
-_NO_END: Final = b""  # as the end of a range, it includes all later keys
+# A range with this end has no upper bound.
+_NO_END: Final = b""
 _HASH: Final = Struct(">I?")  # a key's hash, and whether the key is corrupt
 
 

@@ -4,7 +4,7 @@ A *receipt* is the encoded outcome of one such write (state/receipts.py), with w
 
     i                    -> for each generation: its number, the size of its receipts, and the size of its responses
     i s GENERATION HEAD  -> the receipts of the keys that begin with HEAD, each as LENGTHS TAIL RECEIPT
-    i k GENERATION KEY   -> a receipt that came when its shared row was full
+    i k GENERATION KEY   -> a receipt that has its own row, because its shared row was full
     i r GENERATION KEY   -> a response that is large or may hold values
 
 With one row for each idempotency key, reading and writing that row would be most of the key's cost. So rows are shared.

@@ -39,7 +39,7 @@ def cost_of(rows: list[tuple[bytes, bytes]]) -> int:
 
 
 def _lost_seconds(began_ns: int, rows: int, size: int) -> float:
-    """Return by how much a step has taken longer than its rows explain, which may be due to tombstones."""
+    """Return how much longer a step took than is expected for its rows. Tombstones may be the cause."""
     elapsed = (MONOTONIC() - began_ns) / 1e9
     expected = _STEP_SECONDS + _ROW_SECONDS * (rows + size // _COST_BYTES)
     return elapsed - expected
@@ -104,10 +104,12 @@ class Scan:
         iterator.seek(self._next_row)
         size = 0
         for _ in range(count):
-            if rows:  # a move after the last row could cross many tombstones for nothing
+            # Move the iterator only when another row is needed, because a move may have to skip many tombstones.
+            if rows:
                 move_next()
             key = key_of()
-            if key is None or key >= high:  # None: after the last row
+            # The iterator's key is None once it has passed the last row.
+            if key is None or key >= high:
                 break
             value = value_of()
             if reads_latest and value[0] == LARGE:
@@ -188,7 +190,7 @@ class Scan:
             self._next_row = last_row + b"\0"
         if not may_have_more:
             self.done = True
-            # An iterator also stops at corrupt data, and then this raises.
+            # An iterator also stops at corrupt data. In that case, `check` raises StoreError.
             self._engine.check(self._iterator, self._next_row)
 
 

@@ -54,6 +54,7 @@ _SUB_MAX: Final = 2**32 - 1
 SUB_BYTES: Final = 4
 POSITION_BYTES: Final = 12  # the revision and sub-revision with which a row of `versions` or `events` ends
 
+# The prefixes of row keys. In the comments, "+ x: y" means that x follows the prefix, and that the row holds y.
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
 LATEST: Final = b"l"  # + key: its KeyValue, or from LARGE_BYTES up, the row key of the event that holds it
 LARGE_BYTES: Final = 4 << 10

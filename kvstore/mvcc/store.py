@@ -308,7 +308,7 @@ class ReadView(EngineReader):
         self.erasures = store.erasures
         self.cold = store.engine.cold  # prefetches rows from the disk in threads
         self._store = store
-        # While the store has had no further write, the view reads the store directly.
+        # As long as `store.writes` has this value, the store is unchanged, and the view reads it directly.
         self._writes_at_creation = store.writes
         self._expired_until = store.expired_until()
         self._deadlines_from = store.deadlines_from()

@@ -72,7 +72,9 @@ class WriteGroup(Reader):
 
         # Changes of keys.
         self._history_batch = store.engine.batch()
-        self._buffered_versions: list[bytes] = []  # the puts' rows of `versions`; RocksDB inserts them faster together
+        # The rows of `versions` for puts. They are buffered because RocksDB inserts them faster if they are adjacent in
+        # the batch.
+        self._buffered_versions: list[bytes] = []
         self._overlay: dict[bytes, bytes | None] = {}  # key -> its new KeyValue, or None if it was deleted
         self._large_bytes = store.options.large_bytes
         self._large_event_rows: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
@@ -89,7 +91,8 @@ class WriteGroup(Reader):
         self.ttl_records = TtlRecords(store.engine, store.deadlines)
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
-        self.tasks: dict[bytes, bytes | None] = {}  # changed rows, without `schema.TASK`; None: deleted
+        # The changed task rows, by their row keys without the prefix `schema.TASK`. A value of None deletes the row.
+        self.tasks: dict[bytes, bytes | None] = {}
         self.has_subscriptions = False  # whether the tasks include a subscription
         self.write_receipts: Callable[[WriteBatch], None] | None = None
         self._cluster_changes: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
@@ -105,14 +108,18 @@ class WriteGroup(Reader):
         self.is_metered = True  # False disables the memory limit for a response that every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self._request_events: list[AppliedEvent] = []
-        self._kvs_before_request: dict[bytes, bytes | None] = {}  # only for the keys that it has changed
-        self._next_sub = 0  # also the number of changes that the request has made
+        # For each key that the request has changed, the KeyValue that the key had before the request.
+        self._kvs_before_request: dict[bytes, bytes | None] = {}
+        # The sub-revision of the request's next change, which equals the number of changes that it has made.
+        self._next_sub = 0
         self._has_big_delete = False
 
         # Costs and sizes.
         self._cost: EntryCost | None = None
         self._meters: list[Meter] = []
-        self._base_sizes = store.live  # what the quota counted at the start; the next two are running totals
+        # The sizes that the quota counted when the group began. `_live_bytes` and `_written_bytes` start from these
+        # sizes, and are updated as the group changes.
+        self._base_sizes = store.live
         self._live_bytes = store.live.keys
         self._written_bytes = store.live.written
         self._permanent_bytes = 0  # see `count_for_quota`
@@ -609,7 +616,7 @@ class WriteGroup(Reader):
 
     def _put_format(self, batch: WriteBatch) -> None:
         """Upgrade the store's format if needed, so that older releases refuse to open rows that they cannot read."""
-        # The checks ascend by format, so the last one that applies wins.
+        # The checks go from the oldest format to the newest, so the last check that applies gives the format needed.
         needed = schema.FORMAT_LARGE_VALUES if self._large_event_rows else schema.FORMAT_INITIAL
         if self.tasks:
             needed = schema.FORMAT_TASKS

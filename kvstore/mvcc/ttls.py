@@ -123,7 +123,8 @@ class TtlChanges:
         self._changed_deadline_rows: dict[bytes, bool] = {}  # True if the row was added, False if it was removed
         self._earliest = NEVER  # the earliest of the added deadlines
         self._created = 0  # how many keys without a TTL have been given one
-        self.added_bytes = 0  # this and `removed_bytes` are for the quota
+        # The sizes of the added and of the removed TTL rows, as the quota counts them.
+        self.added_bytes = 0
         self.removed_bytes = 0
 
     def get(self, key: bytes) -> bytes | None:
@@ -140,7 +141,7 @@ class TtlChanges:
         return [self._changed_ttls.get(key, stored_ttl) for key, stored_ttl in zip(keys, stored, strict=True)]
 
     def may_be_due(self, now: int) -> bool:
-        """Whether a deadline has passed. It may be that of a cancelled TTL."""
+        """Whether any deadline has passed. That deadline may belong to a cancelled TTL, so perhaps no key expires."""
         return self._earliest <= now or self._committed_deadlines.earliest(now) <= now
 
     def set(self, key: bytes, deadline: int, revision: int) -> None:

@@ -25,7 +25,8 @@ KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time, and the revision with a hash
 UNCOPIED: Final = "uncopied-"  # file name prefix for backups that could not be copied to their destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")  # such as "000012.sst"; never a path or ".."
-_JSON_TYPES: Final = {"files": dict, "keys": int}  # for the fields of a Header whose annotation is not a plain class
+# The JSON types of the Header fields whose annotations are not plain classes.
+_JSON_TYPES: Final = {"files": dict, "keys": int}
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON may contain these code points, but printing them fails
 _BBOLT_MAGIC: Final = b"\xed\xda\x0c\xed"  # identifies bbolt, the database format of an etcd snapshot
 _BBOLT_MAGIC_AT: Final = 16

@@ -27,7 +27,9 @@ T = TypeVar("T")
 ATTEMPTS: Final = 4
 RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
 TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the lower and upper limit of a small request's timeout
-WINDOW_BYTES: Final = (16 << 10, 16 << 20)  # bounds of Link.window; the upper one caps log shipping's memory use
+# The window is the number of bytes that can be uploaded in WINDOW_SECONDS. These are its lower and upper limits. The
+# upper limit also bounds the memory that log shipping uses.
+WINDOW_BYTES: Final = (16 << 10, 16 << 20)
 WINDOW_SECONDS: Final = 2.0
 DOWNLOADS: Final = 8  # how many small files are downloaded in parallel
 CHUNK_BYTES_MIN: Final = 5 << 20  # the smallest chunk of a multipart upload that S3 accepts
@@ -53,7 +55,7 @@ class Link:
         return self._timeout * max(1.0, 2 * size / self.window)
 
     def succeeded(self, size: int, seconds: float) -> None:
-        """Learn from a request: a large one sets the window, and a small one sets the timeout."""
+        """Update the estimate. The duration of a large request sets the window, and that of a small one the timeout."""
         if self._is_large(size):
             seconds = max(seconds, WINDOW_SECONDS / 4)  # so that the window grows to at most four times `size`
             self.window = int(_clamp(WINDOW_BYTES, size * WINDOW_SECONDS / seconds))
@@ -61,7 +63,7 @@ class Link:
             self._timeout = _clamp(TIMEOUT_SECONDS, 4 * seconds)
 
     def timed_out(self, size: int) -> None:
-        """Give later requests more time, by a smaller window if this one was large, or else by a longer timeout."""
+        """Give later requests more time: shrink the window if this request was large, or else double the timeout."""
         if self._is_large(size) and self.window > min(WINDOW_BYTES):
             self.window = int(_clamp(WINDOW_BYTES, self.window / 4))
         else:

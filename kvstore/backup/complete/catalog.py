@@ -211,7 +211,8 @@ class Catalog:
     def ends(self) -> Lineage:
         """Return where each timeline and each cluster's backup files end.
 
-        A restore stores this, to record that it has knowingly discarded whatever it did not restore up to there.
+        A restore stores the result, to record that all entries up to these ends were restored or deliberately
+        discarded.
         """
         ends = [(summary.name, summary.end) for summary in self.timelines]
         ends += [(file.name_in_lineage, file.end) for file in self.files]
@@ -312,13 +313,15 @@ def _with_last_part(summary: Summary) -> Summary:
     part = summary.parts[-1]
     is_newest = summary.newest is part
     if is_newest:
-        summary = replace(summary, keys=None)  # the base backup's number is outdated
+        # The key count from the base backup is outdated.
+        summary = replace(summary, keys=None)
 
     has_heartbeat = summary.alive.time > NO_HEARTBEAT
     is_after_heartbeat = has_heartbeat and part.last > summary.alive.entry
     with _ignoring_unreadable(), summary.timeline.open_part(part) as (header, _):
         if is_after_heartbeat and not header.has_heartbeats:
-            # An earlier release has taken over, so the heartbeat says nothing about the end.
+            # This part is newer than the heartbeat, and comes from an earlier release that writes no heartbeats. So the
+            # stored heartbeat does not show when the cluster last ran.
             summary = replace(summary, alive=Heartbeat())
         if is_newest:
             term, _, _ = header.last.partition("/")  # the text is TERM/TIME

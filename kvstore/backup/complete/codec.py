@@ -7,7 +7,7 @@
 
 A block is its length, its XXH3 checksum and its data. Each checksum is seeded with the one before it, so a block that
 is changed, missing or out of order is found before its data is used, and without the key. Cobblestone is the C2SP
-format for chunked encryption. It also authenticates the header, which is its context.
+format for chunked encryption. The header is passed to it as the context, so the header is authenticated too.
 """
 
 import io
@@ -182,7 +182,8 @@ class Decoder:
             raise BackupError(f"{name} has format {version}, which this version cannot read; use a newer one")
 
         self.offset = len(first_line)  # how much of the file has been read
-        self.checksum = xxh3_64_intdigest(first_line)  # of everything that has been read
+        # The running checksum of everything that has been read.
+        self.checksum = xxh3_64_intdigest(first_line)
         header_json = self.next_block()
         self._context = first_line + header_json  # the encryption authenticates these bytes too
         try:
@@ -220,8 +221,8 @@ class Decoder:
         if not self._keys:
             raise KeyNeeded(f"{self.name} is encrypted; give its key with --key-file")
 
-        # Try all keys side by side. The encrypted body begins with a check value for its key, so the wrong keys drop
-        # out before any decryption, and `plaintext` is always that of the right key.
+        # Give each block to one decryptor per key. The encrypted body begins with a check value for its key, so a
+        # decryptor with a wrong key fails before it returns any data. `plaintext` therefore comes from the right key.
         decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
         for block in chain(self.blocks(), [_END_BLOCK]):
             for key, decryptor in list(decryptors.items()):

@@ -44,7 +44,9 @@ def replacing(path: Path, suffix: str = PART) -> Iterator[IO[bytes]]:
     if path.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
     part = path.with_name(path.name + suffix)
-    part.unlink(missing_ok=True)  # left by a crash, or in use by another writer, which then fails the check below
+    # The temporary file may exist already, because of a crash or because another process is writing it. Such a process
+    # notices the removal in its own `_is_named` check, and fails.
+    part.unlink(missing_ok=True)
     with create_private(part) as file:
         try:
             yield file

@@ -1,4 +1,4 @@
-"""Tells a backup folder from the empty mount point that takes its place. Everything here blocks.
+"""Detects that a backup folder has been replaced by an empty mount point. Everything here blocks.
 
 Suppose that /mnt/backups is not mounted after a reboot. Backups would silently go to the empty directory on the local
 disk. To detect that, the real folder holds an empty file whose name is its *identity*: PREFIX and a time. Each member
@@ -44,7 +44,7 @@ _RECENT_SECONDS: Final = 600  # how long a new identity can replace one that is 
 
 
 def _identity_at(seconds_ago: int) -> str:
-    """Return the identity that was new `seconds_ago`. Identities sort by their time."""
+    """Return the identity for the time that lies `seconds_ago` in the past. Identities sort by their time."""
     return f"{PREFIX}{time.time_ns() - seconds_ago * 10**9:020}"
 
 
@@ -70,7 +70,7 @@ def _is_confirmed(identity: str) -> bool:
 
 
 def _protect_from_cleanup(file: Path) -> None:
-    """Touch the file now and then, so that a job that deletes old files does not take it."""
+    """Touch the file now and then, so that a job that deletes old files does not delete this one."""
     with suppress(OSError):
         if file.stat().st_mtime < time.time() - _TOUCH_SECONDS:
             os.utime(file)
@@ -108,7 +108,7 @@ class Identity:
         self._note_file = data_dir / f"{_NOTE_PREFIX}{path_hash}"
 
     def expect(self) -> None:
-        """Note that the folder is in use already, so that this member never takes an empty folder for it."""
+        """Note that the folder is in use already, so that this member refuses an empty folder at the same path."""
         if not self._note_file.exists():
             self._write_note(_IN_USE)
 
@@ -165,7 +165,8 @@ class Identity:
 
     def _reason_to_refuse(self, expected: str, actual: str) -> str:
         """Return why a folder with the identity `actual` must not be used, or "" if it may be."""
-        # A note from a clock that ran ahead would outrank every new identity, so a recent one is accepted then too.
+        # If the expected identity was made by a clock that ran ahead, every new identity would sort before it and be
+        # refused. In that case, accept any identity from the last _RECENT_SECONDS.
         is_dated_in_future = expected >= _identity_at(seconds_ago=0)
         oldest_accepted = _identity_at(seconds_ago=_RECENT_SECONDS) if is_dated_in_future else expected
         if actual < oldest_accepted:

@@ -60,7 +60,8 @@ class Lineage:
         for key in (name + folder_identity, name):
             if key in self.alive:
                 return self.alive[key]
-        return started_at(own_timeline)  # none was recorded, so use the time of the restore
+        # No heartbeat was recorded. Use the time of the restore, which is when this lineage's timeline began.
+        return started_at(own_timeline)
 
     def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":
         """Return the lineage of a new cluster that continues the timeline `parent` from the position `at`.
@@ -77,7 +78,8 @@ class Lineage:
             settled[name] = Position(max(settled_end.entry, end.entry), max(settled_end.term, end.term))
 
         heartbeats: dict[str, int] = {}
-        if parent:  # an older timeline without a known heartbeat was left when the parent began
+        # If no heartbeat is recorded for an older timeline, assume that its cluster stopped when the parent began.
+        if parent:
             heartbeats = dict.fromkeys(self.settled, started_at(parent))
         # Recorded heartbeats override that default, and those of this restore override those of earlier ones.
         heartbeats.update(self.alive)
@@ -107,5 +109,6 @@ def _may_have_advanced(heartbeat: int, at_restore: int) -> bool:
         return False
     is_unreadable = heartbeat < 0
     if is_unreadable:
-        return heartbeat != at_restore  # harmless only if the restore could not read the heartbeat either
+        # Assume that an unreadable heartbeat has advanced, unless it was already unreadable at the restore.
+        return heartbeat != at_restore
     return heartbeat > at_restore

@@ -22,7 +22,8 @@ _DOWNLOAD_PIECE_BYTES: Final = 256 << 10
 
 # Such as "s3://bucket" or "https://bucket.s3.amazonaws.com".
 _S3_URL: Final = re.compile(r"(?i)s3a?://|https://[^/]*\.(amazonaws|r2\.cloudflarestorage)\.com")
-_NO_RESPONSE: Final = 0  # in place of an HTTP status
+# Used as the HTTP status of a request that got no response.
+_NO_RESPONSE: Final = 0
 
 # Patterns in obstore's error messages.
 _STATUS: Final = re.compile(r"status code: (?P<status>\d{3})")
@@ -39,7 +40,8 @@ _ADVICE: Final = {  # maps a pattern in an error message to advice on which sett
     "root_certificate": "check AWS_CA_BUNDLE",
     "/latest/api/token": "found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (~/.aws is not read)",
 }
-# obstore ignores its variables for these options once a program passes any option, so they are passed on by hand.
+# Once a program passes any client option, obstore ignores the environment variables for all of these options. So
+# `_options_of_environment` reads the variables and passes them explicitly.
 _CLIENT_OPTIONS: Final = """
     allow_http allow_invalid_certificates connect_timeout default_content_type http1_only http2_keep_alive_interval
     http2_keep_alive_timeout http2_keep_alive_while_idle http2_max_frame_size http2_only pool_idle_timeout

@@ -60,7 +60,7 @@ def prune_files(
     newest: the header of the backup that the current job has just taken.
     has_failed: whether the current job has failed to copy that backup.
     schedules: how many backups each schedule retains, by name. That many of a schedule's own backups stay, even if
-    `keep` is lower. For a file of no schedule, the limit is the largest of `keep` and these numbers.
+    `keep` is lower. For a file without a schedule, the limit is the largest of `keep` and these numbers.
     """
     files = job_files(bucket)
     if not newest.timeline and len(files) > keep:
@@ -102,8 +102,8 @@ class _Retention:
     """Counts the backup files that are kept, newest first, and decides whether the next older one is needed.
 
     For example, the schedule "hourly" keeps 3 backups, "daily" keeps 7, and an hourly job prunes with `keep` = 3. An
-    hourly file goes once 3 newer hourly files are kept, and a daily file once 7 newer daily files are kept. A file of
-    no schedule goes once any 7 newer successful files are kept.
+    hourly file is deleted once 3 newer hourly files are kept, and a daily file once 7 newer daily files are kept.
+    A file that belongs to no schedule is deleted once any 7 newer files of successful jobs are kept.
     """
 
     def __init__(self, newest: Header, keep: int, schedules: Mapping[str, int], has_failed: bool) -> None:
@@ -129,7 +129,7 @@ class _Retention:
             self._last_kept = header
 
     def keeps_enough_for_every_schedule(self, is_uncopied: bool) -> bool:
-        """Whether even the largest `keep` needs no further file of this kind."""
+        """Whether so many files are kept that even the schedule with the largest `keep` needs no older file."""
         if is_uncopied and self._uncopied_count >= self._largest_keep:
             return True
         return self._successful_count >= self._largest_keep

@@ -34,7 +34,7 @@ IDENTITY: Final = ".kvstore-destination-"  # how the name of the file that ident
 KIND: Final = "log"
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
-# In place of the time of a Heartbeat. Earlier releases write no heartbeats.
+# Special values of `Heartbeat.time`. A heartbeat may be missing because earlier releases write none.
 NO_HEARTBEAT: Final = 0
 UNREADABLE_HEARTBEAT: Final = -1
 
@@ -93,7 +93,7 @@ class PartHeader(NamedTuple):
 class Heartbeat(NamedTuple):
     """Says that the cluster was running at `time`, and had acknowledged nothing after the log index `entry` by then.
 
-    It tells an idle cluster from one that has ended, or whose log is no longer shipped.
+    A heartbeat distinguishes an idle cluster from a cluster that has stopped, or whose log is no longer shipped.
     """
 
     time: int = NO_HEARTBEAT
@@ -150,7 +150,7 @@ def corruption_mark(path: str) -> str:
 
 
 def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
-    """Return the log files that hold the entries after `index`, in order, up to the first gap."""
+    """Return the parts that hold the entries after `index`, in order, up to the first gap."""
     chain: list[Part] = []
     # Parts may overlap. Of those that begin at the same entry, take the longest.
     for part in sorted(parts, key=lambda part: (part.first, -part.last)):
@@ -190,7 +190,7 @@ class Timeline:
         return sorted(Base(*numbers) for numbers in self._list(_BASE, BASES))
 
     def parts(self, after: int = 0) -> list[Part]:
-        """Return the log files that have entries after index `after`, ordered by their last entries."""
+        """Return the parts that have entries after index `after`, ordered by their last entries."""
         # A name begins with its zero-padded last index, so the listing can skip the earlier parts.
         return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
 
@@ -250,7 +250,7 @@ class Timeline:
 
 
 def body_of(part: Part, decoder: codec.Decoder) -> bytes:
-    """Read the entries of a log file.
+    """Read the log entries of a part.
 
     A few compressed bytes can expand to gigabytes, so fail if the entries exceed the size given in the file name.
     """

@@ -27,7 +27,8 @@ T = TypeVar("T")
 
 SHIPPING_SECONDS: Final = 10  # how long to wait for entries that a running cluster is about to ship
 _PLAIN_MARK: Final = b""
-_DEEP_MARK: Final = b"deep"  # only another verification that reads the rows may remove such a mark
+# The content of a mark from a deep verification, which reads every row. Only a deep verification may remove that mark.
+_DEEP_MARK: Final = b"deep"
 _BATCH: Final = 256  # log parts to read per batch; after an error or Ctrl-C, only the current batch finishes
 
 
@@ -83,7 +84,9 @@ class Verifier:
         if not problem:
             return periods
         if is_superseded:
-            self._warn(problem)  # no member could repair it, and the newest state does not depend on it
+            # This is only a warning, because no member could repair a superseded timeline, and restoring the newest
+            # state does not need that timeline.
+            self._warn(problem)
         else:
             self.findings.problems.append(problem)
             self._corrupt_but_needed |= self._problem_by_corrupt_path.keys() - corrupt_before

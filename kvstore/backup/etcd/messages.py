@@ -35,7 +35,7 @@ from kvstore.state.topics.offsets import offset_of
 _CHUNK: Final = 256
 _QUEUES: Final = b"q"  # among the store's task rows, those with this prefix describe queues
 
-# Maps ranges of keys to numbers. `a.raised(b)` has the larger number for each key, and so satisfies both needs.
+# A Horizon maps ranges of keys to numbers, which here are depths. `a.raised(b)` gives each key the larger depth.
 DepthByKey = Horizon
 NeededRange = tuple[bytes, bytes | None, int]  # a key range [low, high), and the first revision needed in that range
 
@@ -140,7 +140,7 @@ class Messages:
     def _first_unread(self, subscription: Subscription) -> int:
         """Return the oldest revision that the subscription has not read completely."""
         offsets = [offset_of(self._view, subscription)]
-        # Messages that were put off lie before the subscription's offset.
+        # Deferred messages are still unread, although they lie before the subscription's offset.
         offsets += [deferred_key.place for deferred_key in subscription.deferred]
         revisions = []
         for offset in offsets:

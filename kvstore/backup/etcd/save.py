@@ -114,7 +114,8 @@ class Pinned:
         self.alarms = read_alarms(store)
         self.has_tasks = bool(store.scan(store_schema.TASK, store_schema.after(store_schema.TASK)).keys(1))
         self.has_ttls = ttls.has_ttls(self.view)
-        version = read_versions(store.get).cluster or (0, 0)  # (major, minor), or the lowest if none is decided yet
+        # The cluster version as (major, minor), or (0, 0) if the cluster has not decided its version yet.
+        version = read_versions(store.get).cluster or (0, 0)
         # etcd 3.7 uses the same file format as 3.6. Mark the file as 3.6, because etcd 3.6 would reject "3.7".
         self.storage_version = long(schema.FIRST_WITH_VERSION) if version >= schema.FIRST_WITH_VERSION else ""
 

@@ -1,12 +1,12 @@
 """The buckets and rows of etcd 3.5's database: encoding and decoding.
 
-    key              REVISION "_" SUB ["t"]        -> KeyValue; of a tombstone its key only
+    key              REVISION "_" SUB ["t"]        -> KeyValue; for a deletion ("t"), it has only the key
     lease            ID                            -> leasepb.Lease
     meta             consistent_index, term        -> u64
                      scheduledCompactRev, finishedCompactRev    -> REVISION "_" SUB
                      confState                     -> JSON
                      storageVersion                -> "3.6.0"; an older database has none
-                     kvstoreFeatureLevel           -> u64; only beside rows that depend on it
+                     kvstoreFeatureLevel           -> u64; present only if other rows depend on the feature level
                      kvstoreHistory                -> HistoryState: the retention policy, and what it has pruned
                      kvstoreMessagesCompactRev     -> u64; the compact revision for which kvstoreMessages was written
     members          id in hexadecimal             -> JSON       members_removed    id in hexadecimal -> "removed"

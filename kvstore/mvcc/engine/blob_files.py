@@ -28,7 +28,8 @@ def _masked(crc: int) -> int:
 
 def corrupt_blob(folder: Path, row: bytes) -> str:
     """Return the file and offset of the corrupt value of `row`, or of the next row; "" if the values are intact."""
-    nearest_key = b""  # the lowest key at or after `row` so far; it counts only once there are suspects
+    # The lowest key at or after `row` that has been found so far. It has no meaning while `suspects` is empty.
+    nearest_key = b""
     suspects: list[tuple[Path, int]] = []  # after a compaction, several files may hold the same value
     for path in sorted(folder.glob("*.blob")):
         for offset, key in _record_keys(path):

@@ -50,7 +50,10 @@ def _usage() -> tuple[int, int]:
 
 
 def _blocks_read_between(before: tuple[int, int], after: tuple[int, int]) -> int:
-    """Return the disk blocks read between two `_usage` results. Return 0 after a page fault, which may load code."""
+    """Return the number of disk blocks that were read between two calls of `_usage`.
+
+    Return 0 if there was a major page fault, because the blocks may then have held program code instead of rows.
+    """
     blocks_before, faults_before = before
     blocks_after, faults_after = after
     if faults_after != faults_before:
@@ -98,7 +101,10 @@ class ColdReads:
             self._add_to_window(waited=seconds * weight, blocks=0)
 
     def _add_to_window(self, waited: float, blocks: int) -> None:
-        """Add to this second's totals, and enable the threads if a total reaches its threshold. Races are harmless."""
+        """Add to this second's totals, and turn prefetching on if a total reaches its threshold.
+
+        Several threads call this without a lock. A lost update only changes when prefetching starts or stops.
+        """
         now = monotonic()
         if now >= self._window_end:
             self._waited_seconds = 0.0

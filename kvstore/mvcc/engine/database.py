@@ -11,10 +11,10 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
   iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
 - An iterator that meets corrupt data just stops. Only `status` reports the error.
 - `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
-- `compact_range` releases the GIL. Only cancelling all background work, for good, interrupts it.
+- `compact_range` releases the GIL. It can be interrupted only by permanently cancelling all background work.
 - `set_options` holds the GIL through its fsyncs.
 - `freeze` holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
-  Without one it also takes the time to flush what is in memory.
+  Without a preceding flush, `freeze` also has to flush the memtables.
 - An iterator does not copy its bounds or keep them alive, so its user must.
 - The type stub says that `WriteOptions.disable_wal` is a method; it is a property.
 - If no options for the column family are given, an existing database is opened with those of its OPTIONS file, which

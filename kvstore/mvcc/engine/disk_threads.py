@@ -32,7 +32,8 @@ class DiskThreads:
 
     def read(self, get: Callable[[list[bytes]], Rows], rows: list[bytes]) -> Rows:
         """Read rows. If the first ones seem to come from the disk, the others are read in parallel."""
-        if len(rows) < 3 * _ROWS_PER_JOB:  # too few for a timed sample and two parallel jobs
+        # Threads help only if, after the first rows have been timed, enough rows remain for two parallel jobs.
+        if len(rows) < 3 * _ROWS_PER_JOB:
             return get(rows)
 
         began = perf_counter()

@@ -73,13 +73,14 @@ def database_options(cache_bytes: int) -> Options:
     # These triggers are high, because RocksDB holds the GIL while it delays a write. `settle` delays writers instead.
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(80)
-    # Limit the write rate: an unthrottled flush would fill the disk's queue and delay the Raft log's fsyncs
-    # (disk_threads.py).
-    # Refilled every 5000 us, with the default fairness of 10.
+    # Limit the write rate, because an unthrottled flush would fill the disk's queue and delay the Raft log's fsyncs.
+    # The other arguments are the limiter's refill period in microseconds, and RocksDB's default fairness.
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
 
     compact_dense_files(options)
-    options.set_avoid_unnecessary_blocking_io(True)  # or the event loop deletes the files that its iterator used last
+    # Delete obsolete files in a background thread. Otherwise, the event loop would have to delete a file when it
+    # releases the last iterator that uses the file.
+    options.set_avoid_unnecessary_blocking_io(True)
     options.set_max_log_file_size(_LOG_BYTES_MAX)
     options.set_keep_log_file_num(4)
     options.set_max_open_files(store_files_max())

@@ -19,17 +19,21 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Options, Rdict,
 
 from kvstore.mvcc import schema
 
-MEMTABLE_MAX: Final = 80_000  # crossing this many takes about 25 ms
-LOST_SECONDS_MAX: Final = 0.005  # each time that scans have lost this much, the last one's range is checked
+# The number of tombstones at which a memtable is flushed. An iterator needs about 25 ms to skip that many.
+MEMTABLE_MAX: Final = 80_000
+# A scan loses time if it takes longer than its rows should. Whenever the lost time of all scans adds up to this many
+# seconds, the range of the latest scan is checked for tombstones.
+LOST_SECONDS_MAX: Final = 0.005
 _WINDOW_ROWS: Final = 32_768  # a file is compacted if half of this many adjacent rows are tombstones
-_RUN_MIN: Final = 16  # fewer tombstones between two rows cost about as much as reading a row
+# The shortest run of adjacent tombstones that matters. Skipping a shorter run costs about as much as reading a row.
+_RUN_MIN: Final = 16
 _TOMBSTONE_SECONDS_MAX: Final = 3e-6  # ten times what it takes to cross a tombstone
 _RECENT_MIN: Final = 2000  # fewer tombstones in the memtable are not worth a compaction
 _REST: Final = 4  # the pause after a compaction, as a multiple of its duration
 
 
 def compact_dense_files(options: Options) -> None:
-    # 0.0 turns off the trigger by the ratio in the whole file.
+    # The last argument, 0.0, disables a second trigger that is based on the fraction of tombstones in the whole file.
     options.add_compact_on_deletion_collector_factory(_WINDOW_ROWS, _WINDOW_ROWS // 2, 0.0)
 
 
@@ -75,7 +79,8 @@ class Tombstones:
     def has_run(self, low: bytes, high: bytes, rows: int, length: int = _RUN_MIN) -> bool:
         """Whether more than `length` adjacent tombstones lie among the first `rows` rows of [low, high).
 
-        Iterators do not show tombstones. So this probes with one that fails if a move has to skip more than `length`.
+        Tombstones cannot be read directly. So this uses an iterator that is set to fail if it has to skip more than
+        `length` tombstones in one move.
         """
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
@@ -118,7 +123,10 @@ class Tombstones:
         self._rest_until = monotonic() + _REST * (monotonic() - began)
 
     def close(self) -> None:
-        """Cancel a compaction, and wait for the threads. Call this last, since RocksDB may then flush no more."""
+        """Cancel a running compaction, and wait for the threads.
+
+        Call this after the last flush, because RocksDB refuses to flush once its background work is cancelled.
+        """
         self._is_closed = True
         if self._is_running("compaction"):
             self._db.cancel_all_background(False)  # False: do not wait

@@ -157,7 +157,8 @@ class _PreviewCounter:
         self._view = view
         self._revision = erasure.revision
         self._previous_row = b""
-        self._counted_prefix = b""  # identifies the last key that would lose a value
+        # The row prefix of the key that was last counted in `response.keys`, so that each key is counted only once.
+        self._counted_prefix = b""
         self.versions = 0
         self.response = EraseResponse()
 

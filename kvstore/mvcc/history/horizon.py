@@ -27,7 +27,7 @@ from kvstore.pb.command_pb2 import HistoryHorizon, TopicStart
 class Horizon:
     keys: tuple[bytes, ...] = (b"",)  # the first key of each step, in order; a step is a key range with one revision
     revisions: tuple[int, ...] = (0,)  # the revision of each step; 0 prunes nothing
-    # A topic's prefix -> its first retained revision
+    # Maps a topic's prefix to the first revision that the topic retains.
     topics: dict[bytes, int] = field(default_factory=dict, compare=False)
 
     @staticmethod

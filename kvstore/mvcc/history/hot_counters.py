@@ -39,7 +39,8 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
         return Horizon()
     if len(store.horizon.keys) > STEPS_MAX:
         return Horizon()
-    prune_before = due_revision(store, HistoryBudget(bytes=limit), now=0)  # a limit in bytes needs no time
+    # `now` is not used, because this policy has no maximum age.
+    prune_before = due_revision(store, HistoryBudget(bytes=limit), now=0)
     if prune_before == NOTHING_DUE:
         return Horizon()
 
@@ -82,7 +83,8 @@ def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
     """Return the longest prefixes with enough samples. This consumes `samples`.
 
     Each round takes the longest entry. Unless that is hot, its count moves to a shorter prefix, until only the empty
-    prefix is left. Trailing digits always go, so that IDs share a prefix: "hits/user17", "hits/user", "hits/", "".
+    prefix is left. Trailing digits are always removed, so that keys which differ only in an ID share a prefix. For
+    example, "hits/user17" is shortened to "hits/user", then to "hits/", and then to "".
     """
     hot: list[bytes] = []
     while prefix := max(samples, key=len, default=b""):

@@ -39,7 +39,8 @@ async def events_of(
     enough: a list is yielded as soon as it has this many events, for a caller that may need no more. With 0, only
     LIST_EVENTS and LIST_BYTES limit a list.
     """
-    # A read of "all that is retained" does not fail if pruning advances meanwhile. Its start moves along instead.
+    # A read of all retained history does not fail if more history is pruned meanwhile. It skips the newly pruned events
+    # instead.
     follows_pruning = first == schema.event_from(0)
     if follows_pruning:
         first = schema.event_from(reader.horizon.highest(low, high))
@@ -71,7 +72,9 @@ async def events_of(
             events = [(row, event) for row, event in events if row >= first]
         if events:
             if not backwards:
-                follows_pruning = False  # from here on, pruning would leave a gap after these events
+                # Skipping pruned events would now leave a gap in the caller's results, so from here on they cause an
+                # error.
+                follows_pruning = False
             yield events
 
 

@@ -12,7 +12,8 @@ from typing import Final
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.reads.search import StoredEvent
 
-_STREAMS_MAX: Final = 16  # beyond this, neighbouring ranges share a stream, which bounds the memory
+# The maximum number of open streams, which bounds the memory. With more ranges, neighbouring ranges share a stream.
+_STREAMS_MAX: Final = 16
 _LIST_BYTES: Final = 1 << 20
 
 Bounds = tuple[bytes, bytes | None]  # the keys [low, high)

@@ -49,7 +49,8 @@ _HANDLED_MAX: Final = 50_000  # maximum number of keys remembered as already pru
 # Pruning sweeps all of `versions` if the store's row count divided by the number of revisions to prune is below this.
 # Otherwise, it finds the keys from the events.
 _SWEPT_ROWS_MAX: Final = 32
-_NOT_SELECTED: Final = 0  # as a key's revision in a horizon, it prunes nothing
+# The revision that a pass gives to the keys that it does not handle. Pruning to revision 0 deletes nothing.
+_NOT_SELECTED: Final = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +126,7 @@ class Compactor:
         store = self._store
         job = Job(store)
 
-        # A record belongs to all keys, so the passes need not examine the same revisions' records again.
+        # Records are stored by revision and not by key, so a pass skips the records that earlier passes have examined.
         records_examined_until = store.first_revision
         for work in _plan_passes(self._deleted, store.pruned):
             if store.feature_level >= schema.LEVEL_TRANSACTIONS:
@@ -200,9 +201,10 @@ class Compactor:
         await self._write_with_progress(job, batch, self._deleted)
 
     async def _prune_changed_keys(self, job: Job, work: _Pass) -> None:
-        """Prune only those keys of a pass that the events from its start to its target name."""
+        """Prune only those keys of a pass that have an event between the revisions `work.start` and `work.target`."""
         store = self._store
-        finished_keys: set[bytes] = set()  # their later events can be skipped
+        # The keys that this pass has already pruned. Further events of these keys are skipped.
+        finished_keys: set[bytes] = set()
         scan = store.scan(schema.event_from(work.start), schema.event_from(work.target + 1))
         while rows := scan.rows(_EVENTS):
             batch = job.engine.batch()

@@ -14,7 +14,7 @@ Three revisions are easily confused:
 
     compact_revision   the oldest revision that etcd's API may read; the history usually goes back further
     first_revision     the oldest revision that the retention policy has not pruned, or 0 if nothing is pruned
-    first_known()      the same but at least 1; or, if the history begins with a snapshot file, its last revision
+    first_known()      first_revision, but at least 1; if the history begins with a snapshot file, that file's revision
 """
 
 from bisect import bisect_right
@@ -41,7 +41,8 @@ class Records:
     def __init__(self, reader: EngineReader) -> None:
         self.reader = reader
         self._corrections = read_corrections(reader)
-        self._first_revision = 0  # `_record` covers the revisions from this one to `_last_revision`; at first, none
+        # The cached `_record` covers the revisions from `_first_revision` to `_last_revision`. This range starts empty.
+        self._first_revision = 0
         self._last_revision = -1
         self._record = EntryRecord()
         self._origins: Sequence[Origin] = ()

@@ -22,7 +22,8 @@ from kvstore.pb.history_pb2 import HistoryBudget
 
 # Pruning starts only when a limit is exceeded by the fraction 1/SLACK, so that it runs less often.
 SLACK: Final = 64
-NOTHING_DUE: Final = 0  # in place of a revision to prune to
+# Returned instead of a revision if no history has to be pruned.
+NOTHING_DUE: Final = 0
 SECOND_NS: Final = 1_000_000_000
 _DAY_SECONDS: Final = 86_400
 _UNLIMITED_AGE_SECONDS: Final = 2**64
@@ -133,7 +134,7 @@ def daily_bytes(store: MvccStore, now: int) -> int:
     start_revision = max(newest_at(store, day_ago), store.first_revision)
     written = store.live.written - bytes_written_by(store, start_revision)
 
-    # The empty store has no time.
+    # The revision of the empty store has no timestamp, so use the time of the first change instead.
     first_change = REVISION_FIRST_CHANGE if start_revision == REVISION_EMPTY else start_revision
     start_time = max(day_ago, time_of(store, first_change))
     seconds = (now - start_time) // SECOND_NS

@@ -4,7 +4,8 @@ The time of entries never goes back, so a correction rewrites no timer and no re
 
     cluster time, which clients see = log time, which entries, timers and records hold - offset
 
-The corrections are one row among those of tasks, so that a backup has them together with the timers that they explain.
+The corrections are stored in one row among the task rows. So every backup that has the tasks' timers also has the
+offset that converts them to cluster time.
 """
 
 from collections.abc import Sequence

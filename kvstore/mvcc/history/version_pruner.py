@@ -9,7 +9,7 @@ target. For example, with the target 7:
     revision 2   put      deleted
 
 The newest deletion goes last, because a key's rows may span several batches. After a crash between two batches, the
-event of that deletion is what leads pruning back to the key's older rows.
+event of that deletion still exists, so pruning visits the key again and deletes its remaining rows.
 """
 
 from typing import Final, final
@@ -48,7 +48,8 @@ class VersionPruner:
                 continue
 
             is_deletion = change_kind == schema.TOMBSTONE
-            if row[_KEY] != self._key:  # another key begins, with its newest change up to the target
+            if row[_KEY] != self._key:
+                # This row belongs to the next key, and is that key's newest change at or before the target.
                 deleted_count += self.finish_key(batch)
                 self._key = row[_KEY]
                 self._newest_deletion = row if is_deletion else None

@@ -15,7 +15,8 @@ from kvstore.mvcc.store import Reader, ReadView
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 _KEYS_AHEAD: Final = 256
-_COST_MAX: Final = 32 * _KEYS_AHEAD  # in rows scanned; it bounds the search for these keys among deleted ones
+# The maximum number of rows to scan for the next keys. It is needed because a range may have many deleted keys.
+_COST_MAX: Final = 32 * _KEYS_AHEAD
 
 
 @final

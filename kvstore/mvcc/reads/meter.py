@@ -26,13 +26,14 @@ class Allowance:
         self._common_keys, self._common_size = common
         self._share_keys, self._share_size = share
         self._error = error
-        # This and `size` are what the current request may still examine.
+        # The number of keys and of bytes that the current request may still examine.
         self.keys = self._common_keys + self._share_keys
         self.size = self._common_size + self._share_size
 
     def begin_request(self) -> None:
         """Give the next request a fresh share, and what earlier requests have left of the common pool."""
-        # The share is spent first, so the pool shrinks only if less than the pool is left. It is never negative.
+        # The previous request spent its share first. So it has used the common pool only if its remaining allowance is
+        # smaller than the pool. That allowance is negative if the request exceeded it, so stop at 0.
         self._common_keys = max(0, min(self._common_keys, self.keys))
         self._common_size = max(0, min(self._common_size, self.size))
         self.keys = self._common_keys + self._share_keys

@@ -6,7 +6,8 @@ There are two ways to read them, and it is not known in advance which is cheaper
     _RewindingSource   reads the live keys, and undoes the later changes. It needs all events since the revision.
 
 For example, a queue has ten live keys and a million deleted ones. To read it as of five revisions ago, the index takes
-over a million rows, and rewinding about fifteen. For ten quiet keys as of a million revisions ago, the reverse is true.
+over a million rows, and rewinding about fifteen. But to read ten rarely changed keys as of a million revisions ago, the
+index is far cheaper.
 
 So _AdaptiveSource begins with the index. Whatever that scan wastes on rows that it does not return, it also spends on
 reading the events. Once it has all events, it switches to rewinding. Costs are counted in rows scanned.
@@ -31,8 +32,10 @@ from kvstore.pb.kv_pb2 import KeyValue
 HEAD_START: Final = 64  # events that are read before any row of `versions`
 CHANGED_BYTES_MAX: Final = 2 << 20  # if the changed keys of a range need more memory, it is rewound in parts
 _KEY_OVERHEAD_BYTES: Final = 128
-_EVENTS_MAX: Final = 256  # in one step
-_PAST_VALUES_MAX: Final = 8  # past values in one step; each may come from the disk
+# The maximum number of events that one step reads.
+_EVENTS_MAX: Final = 256
+# The maximum number of past values that one step reads. It is low because each value may need a disk read.
+_PAST_VALUES_MAX: Final = 8
 _SEEK_ROWS: Final = 32  # extra rows that the meter is charged for each step through `versions`
 _PLACEHOLDER: Final = b""  # takes the place of a past KeyValue that has not been read yet
 
@@ -60,7 +63,8 @@ class _ChangedKeys:
 
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._low = low
-        self.high = high  # it is lowered to limit the memory
+        # The end of the range. `_drop_upper_half` lowers it if the changed keys take too much memory.
+        self.high = high
         self._scan = reader.scan(schema.event_from(revision + 1), schema.event_from(reader.latest_revision + 1))
         self.revision = revision
         self.existed_then: set[bytes] = set()  # the changed keys that existed at the revision
@@ -162,7 +166,8 @@ class _RewindingSource(Source):
             self._fill_placeholders(kvs)
         del self._next_kvs[: len(kvs)]
         self.ended = self._scan.done and not self._next_kvs
-        # A placeholder is empty. One is left if a topic's limits have pruned the past value.
+        # A placeholder stays unfilled if a topic's limits have pruned the past value. Placeholders are empty, so this
+        # filter removes them.
         return list(filter(None, kvs))
 
     def _fill_placeholders(self, kvs: list[bytes]) -> None:
@@ -261,7 +266,8 @@ class _AdaptiveSource(Source):
         self._begin_part(low)
 
     def _begin_part(self, low: bytes) -> None:
-        # Open all scans now. After the next write, a view has only an iterator without bounds.
+        # Open all scans now, while each can get an iterator with bounds. After the store's next write, a view has to
+        # use a slower iterator without bounds.
         self._live_scan = self._reader.scan(*schema.latest_rows(low, self._high))
         self._changes = _ChangedKeys(self._reader, low, self._high, self._revision)
         self._index_source = _IndexSource(self._reader, low, self._high, self._revision)
@@ -274,7 +280,11 @@ class _AdaptiveSource(Source):
         return HEAD_START + self._index_source.wasted_cost
 
     def _should_read_events(self) -> bool:
-        """Whether the index has wasted enough to pay for more events, and possibly for all of them."""
+        """Whether the next step should read events instead of scanning the index.
+
+        Reading events may cost as much as the index scan has wasted, plus HEAD_START. Rewinding needs all events, so
+        none are read until this allowance exceeds the least that all of them could cost.
+        """
         if not self.reads_versions:
             return False  # already rewinding
         least_total_cost = self._reader.latest_revision - self._revision  # one event for each revision

@@ -34,7 +34,8 @@ _CHUNK: Final = 256
 _PART_BYTES: Final = 64 << 10
 _TRIM_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
 SMALL_ROWS: Final = 128  # the most keys that `range_small` returns
-_FETCH_ALL: Final = 0  # as a `fetch_max`, it reads every key of the range
+# The value of `fetch_max` which means that every key of the range must be read.
+_FETCH_ALL: Final = 0
 
 
 @final
@@ -62,7 +63,8 @@ def range_point(store: Reader, key: bytes) -> RangeResult:
     """One key at the newest revision, without options."""
     kv = store.get_unexpired(key)
     if kv is None:
-        return RangeResult([], 0, False)  # kvs, count, more; keywords would slow down this hot path
+        # The arguments are `kvs`, `count` and `more`. Passing them by keyword would slow down this hot path.
+        return RangeResult([], 0, False)
     return RangeResult([kv], 1, False)
 
 
@@ -239,7 +241,8 @@ async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> 
         kvs.append(kv)
         size += len(kv)
         if size >= _PART_BYTES:
-            parts.append(range_response(header, kvs, count=0, more=False))  # encodes neither field
+            # Default values are not encoded, so only the last part has the fields `count` and `more`.
+            parts.append(range_response(header, kvs, count=0, more=False))
             header = b""  # only the first part has the header
             kvs = []
             size = 0
@@ -272,7 +275,8 @@ async def _open_source(
     # A txn's range must be charged the same in its dry run as when it is applied, so both read it in the same way.
     needs_fixed_cost = meter.has_allowance
     source = source_of(reader, low, high, request.revision, may_rewind=not needs_fixed_cost)
-    # Expired keys that are not deleted yet are left out, unless the request names a revision. None: number unknown.
+    # Keys that have expired but are not deleted yet are left out, unless the request names a revision. `count_expired`
+    # returns None if counting these keys would need a long scan.
     expired_count = 0 if request.revision > 0 else reader.count_expired(low, high)
 
     count: int | None = None
@@ -303,7 +307,7 @@ def _needs_only_last_keys(request: RangeRequest) -> bool:
 
 
 async def _start_of_last_keys(reader: Reader, low: bytes, high: bytes | None, count: int, budget: Budget) -> bytes:
-    """Return a key from which on [low, high) has at least `count` live keys, or all of its keys."""
+    """Return a key at which a scan can start and still include the last `count` live keys of [low, high)."""
     if not isinstance(reader, ReadView) or reader.may_hide(low, high):
         return low
     scan = reader.scan_back(*schema.latest_rows(low, high))

@@ -144,7 +144,8 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
     finally:
         backlog.close()
 
-    if not chunks:  # they were dropped while the client was reading
+    if not chunks:
+        # The memory budget has dropped the unsent chunks while the client was reading.
         raise STREAM_DROPPED.fresh()
     yield RangeChunk(chunks.pop(), newest, last=True, count=whole.count, more=whole.more)
 

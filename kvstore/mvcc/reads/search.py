@@ -27,8 +27,10 @@ from kvstore.mvcc.store import EngineReader
 
 StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-revision), and the encoded event
 
-HEAP_BYTES_MAX: Final = 1 << 20  # beyond this, an index covers only the nearer half of its events
-ROWS_MIN: Final = 8  # this and ROWS_MAX bound the rows that one step scans
+# If an index's heap grows beyond this size, the index drops the half of its entries that would be returned last.
+HEAP_BYTES_MAX: Final = 1 << 20
+# The minimum and the maximum number of rows that one step scans.
+ROWS_MIN: Final = 8
 ROWS_MAX: Final = 256
 _ENTRY_BYTES: Final = 100  # the memory of an entry in an index's heap
 _SEARCH_BYTES: Final = 1000  # the memory of a search without an index
@@ -37,7 +39,8 @@ _FETCHED_BYTES_MAX: Final = 256 << 10
 _POSITION_BYTES: Final = schema.POSITION_BYTES
 _SUB_BITS: Final = 32
 _POSITION_END: Final = (schema.REVISION_MAX + 1) << _SUB_BITS  # greater than every position
-_NO_REFILL: Final = b""  # in place of a prefix in the heap: popping this entry reads no further versions
+# A heap entry has this value instead of a key's prefix if no further versions need to be read when it is popped.
+_NO_REFILL: Final = b""
 
 
 def _position_of(bound: bytes) -> int:
@@ -135,7 +138,8 @@ class _Index:
     def _visit_last_key(self, reader: EngineReader, rows: list[bytes]) -> int:
         """Remove the last key's rows from `rows`, push its first version within the span, and return the cost.
 
-        The scan has stopped within this key, which may have any number of further versions. So seek instead.
+        The scan has stopped within this key, which may have any number of further versions. So this seeks to the needed
+        version instead of scanning them all.
         """
         prefix = rows[-1][:-_POSITION_BYTES]
         newest_row = rows.pop()
@@ -196,7 +200,7 @@ class _Index:
 class EventSearch:
     """The events on the keys [low, high) whose rows are in [first, end), in short steps.
 
-    No iterator stays open between two steps. The caller must check that pruning has not overtaken `first_revision`.
+    No iterator stays open between two steps. The caller must check that `first_revision` has not been pruned.
     """
 
     def __init__(self, low: bytes, high: bytes | None, first: bytes, end: bytes, backwards: bool = False) -> None:
@@ -205,7 +209,8 @@ class EventSearch:
         self._common_prefix = _shared_key_prefix(low, high)
         self._remaining = _Span(_position_of(first), _position_of(end), backwards)
         self._index: _Index | None = None
-        # The cost that may be spent on building the index. It grows by what the log wastes on other keys.
+        # The cost that may still be spent on building the index. It grows whenever the search reads events of keys
+        # outside its range from the log.
         self._index_credit = 0
         self._step_rows = min(4 * ROWS_MIN, ROWS_MAX)
 
@@ -247,7 +252,7 @@ class EventSearch:
         if self._index_credit <= 0:
             return self._read_log(reader)
 
-        # The log has wasted enough to pay for one more step of building the index.
+        # There is credit left, so spend this step on building the index.
         if self._index is None:
             self._index = _Index(self._low, self._high, self._remaining)
         self._index_credit -= self._index.visit_keys(reader)
@@ -290,7 +295,8 @@ class EventSearch:
                 self._index = None
                 break
             if not self._remaining.has(position):
-                continue  # the log has reached this event first
+                # The search has already read this event from the log.
+                continue
 
             self._advance_past(position)
             row = _event_row(position)

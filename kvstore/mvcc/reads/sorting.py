@@ -12,7 +12,8 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 
 _RUN_KEYS: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
 _MERGED_KEYS: Final = 256  # keys that are merged in one step
-_LARGE_BYTES: Final = 16 << 10  # parsing a KeyValue of this size is a step by itself
+# A KeyValue of this size is slow to parse, so the time budget is checked after each such KeyValue.
+_LARGE_BYTES: Final = 16 << 10
 _SORT_FIELDS: Final = {
     RangeRequest.KEY: "key",
     RangeRequest.VERSION: "version",

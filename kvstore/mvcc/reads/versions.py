@@ -44,7 +44,8 @@ class Versions:
         self._scan = reader.scan(schema.version_from(low, newest), end)
         self._oldest = oldest
         self._newest = newest
-        self._finished_prefix = _NO_PREFIX  # the last key that is complete; its older versions are skipped
+        # The prefix of the last key for which all needed versions were found. That key's older versions are skipped.
+        self._finished_prefix = _NO_PREFIX
         self._step_rows = _ROWS_MIN
         self.cost = 0  # the rows scanned so far, plus SEEK_COST for each step
 

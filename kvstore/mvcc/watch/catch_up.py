@@ -23,7 +23,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 CHUNK: Final = 256  # events encoded at once
 SLICES_MAX: Final = 16  # how many slices of events are cached for other watchers; 16 MB at most
-SEARCHES_BYTES_MAX: Final = 64 << 20  # the memory of all searches that wait for their watcher's next slice
+# The memory limit for all paused searches together. A search is paused between two slices of its watcher.
+SEARCHES_BYTES_MAX: Final = 64 << 20
 
 Slice = tuple[list[wire.Encoded], int]  # the events by revision, and the last revision that was searched
 
@@ -157,7 +158,8 @@ class StoredEvents:
 
     async def _read_stored(self, watcher: UnsyncedWatcher, up_to: int, meter: Meter) -> Slice:
         """Read and encode a slice. This pauses now and then, since a single revision may be large."""
-        with self._store.view() as view:  # so that pruning removes no event during the search
+        # The view keeps the events readable even if they are pruned during the search.
+        with self._store.view() as view:
             revisions, last_revision = await self._search_slice(view, watcher, up_to, meter)
 
         budget = self._store.budget()

@@ -45,7 +45,8 @@ EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 TOO_MANY: Final = "etcdserver: too many watches on the stream"
 NO_MEMORY: Final = "kvstore: too many watches on this member: they use half of --max-response-memory-bytes"
 _LOWEST_KEY: Final = b"\0"  # stands in for an empty key in a request
-_UNSCHEDULED: Final = 0.0  # as the time of a progress report, it makes the next tick choose the real time
+# Marks a progress report whose time is not set yet. The next `tick` schedules the report.
+_UNSCHEDULED: Final = 0.0
 
 
 class WatchSink(Protocol):
@@ -130,8 +131,10 @@ class WatchHub:
         self._stored_events = StoredEvents(store, limits)
         self.watcher_bytes = 0  # the approximate memory of all watchers
         self.sent_events = 0  # the total over all watchers
-        self._batch_deliveries = 0  # responses queued by the current `notify`, which may send only `deliveries_max`
-        self._unflushed_bytes = 0  # large responses that are not yet in a stream or in the memory budget
+        # The number of responses that the current call of `notify` has queued. It is limited by `deliveries_max`.
+        self._batch_deliveries = 0
+        # The size of the large responses that are queued but not flushed. The memory budget does not count them yet.
+        self._unflushed_bytes = 0
         self.starved: dict[WatchStream, int] = {}  # streams that wait for memory, and how many bytes they need
         self._next_progress = _UNSCHEDULED  # the earliest `next_progress` of all streams
         self._reported_compaction = store.compact_revision
@@ -205,10 +208,14 @@ class WatchHub:
 
         A watcher that cannot take them now becomes unsynced.
         """
-        responses_by_variant: dict[int, tuple[list[bytes], int]] = {}  # each with its number of events
+        # Watchers with the same options (`variant`) share their responses. Each value holds the responses and the
+        # number of events in them.
+        responses_by_variant: dict[int, tuple[list[bytes], int]] = {}
         first_revision = batch[0].revision
         for watcher in list(group.watchers):
-            if watcher.next_revision > first_revision:  # it starts later, so it cannot share the others' responses
+            if watcher.next_revision > first_revision:
+                # This watcher starts after the batch's first revision, so it cannot share the other watchers'
+                # responses.
                 requested = [
                     revision_events for revision_events in batch if revision_events.revision >= watcher.next_revision
                 ]
@@ -486,7 +493,7 @@ class WatchStream:
         self._sink.send([header + watcher.id_field + wire.CREATED])
         self.watchers[watcher.watch_id] = watcher
         self.hub.admit(watcher)
-        # For a resumed watch, `_catch_up` decides instead, by whether it has really missed an event.
+        # A resumed watch is not cancelled here. `_catch_up` cancels it only if it may have missed an event.
         if watcher.next_revision < self.hub.store.compact_revision and not request.resumed:
             self.cancel_compacted(watcher)
 
@@ -496,7 +503,8 @@ class WatchStream:
         if forbidden:
             return forbidden
         first_key = request.key or _LOWEST_KEY
-        has_end = request.range_end not in (b"", b"\0")  # these mean a single key, and all keys from `key` on
+        # An empty `range_end` selects a single key, and a zero byte selects all keys from `key` on.
+        has_end = request.range_end not in (b"", b"\0")
         if has_end and first_key >= request.range_end:
             return EMPTY_RANGE
         if request.watch_id and request.watch_id in self.watchers:
@@ -529,7 +537,7 @@ class WatchStream:
         del self.watchers[watcher.watch_id]
         self.hub.remove(watcher)
         compacted = wire.compact_revision_field(self.hub.store.compact_revision)
-        # The header has revision 0, so it promises no events.
+        # The header has revision 0, so that the client cannot mistake it for the watcher's progress.
         self._sink.send([self.hub.header(0) + watcher.id_field + wire.CANCELED + compacted])
 
     def progress(self) -> None:

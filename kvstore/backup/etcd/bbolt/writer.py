@@ -6,7 +6,7 @@ written last, because they say where the root is. They are the beginning of the 
 
     writer = BboltWriter()
     writer.begin(b"key")
-    writer.add(key, value) ...          now and then, append writer.take() to the file; the first goes to HEAD_BYTES
+    writer.add(key, value) ...          now and then, append writer.take() to the file, starting at offset HEAD_BYTES
     head = writer.finish()              append the last writer.take(), then write `head` at 0
 
 A *bucket* is a named B+ tree. A page has a header (id, kind, number of elements, number of overflow pages), then
@@ -92,7 +92,8 @@ class BboltWriter:
             self._levels.append(_Level())
         parent = self._levels[height + 1]
         size = len(first_key) + fmt.ELEMENT_BYTES
-        # A full branch needs two children, or the tree would never narrow to a root.
+        # Write a branch page only once it has at least two children. Otherwise, very long keys could give every level
+        # as many pages as the level below, and the tree would never end in a single root.
         if parent.size + size > _PAGE_CAPACITY and len(parent.items) > 1:
             self._flush(height + 1)
         parent.items.append((first_key, page_id, _NO_FLAGS))
