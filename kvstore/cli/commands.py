@@ -50,7 +50,7 @@ def serve(**flags: str | None) -> None:
     raise typer.Exit(run(settings))
 
 
-# The options of `serve` are the settings of a member.
+# typer reads a command's options from its signature, so give `serve` one parameter for each setting of a member.
 serve.__signature__ = Signature([option(setting) for setting in SETTINGS.values()])  # type: ignore[attr-defined]
 app.command(
     cls=Command,

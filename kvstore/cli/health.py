@@ -26,7 +26,7 @@ from kvstore.settings.values import SettingsError
 
 TIMEOUT_SECONDS: Final = 8.0  # longer than the member's own timeout, so that the member's error is shown
 EXIT_HEALTHY: Final = 0
-EXIT_UNHEALTHY: Final = 1  # `sys.exit` with a message has this code too
+EXIT_UNHEALTHY: Final = 1  # `sys.exit(message)` also exits with this code
 
 
 def member_config(command_line: list[str], environment: Mapping[str, str]) -> ServerConfig:
@@ -40,7 +40,9 @@ def member_config(command_line: list[str], environment: Mapping[str, str]) -> Se
         if program == "kvstore" and subcommand == "serve":
             flags = etcd.go_flags(command_line[index + 2 :])
             break
-    defaults = {"advertise-client-urls": LOCAL_CLIENT}  # `resolve` may require this setting, which the check ignores
+    # `resolve` refuses --listen-client-urls without --advertise-client-urls. The check does not use the advertised
+    # URLs, so any default will do.
+    defaults = {"advertise-client-urls": LOCAL_CLIENT}
     return resolve(flags, environment, defaults)
 
 

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
 
-# Stand-in characters that stop the formatter from wrapping at hyphens and from counting markup in the line width.
+# Placeholder characters that stop the formatter from wrapping at hyphens and from counting markup in the line width.
 PLACEHOLDERS: Final = {"-": "\ue000", "[bold]": "\ue001", "[/bold]": "\ue002"}
-# After wrapping, the stand-ins become a hyphen and the terminal's codes that turn bold on and off.
+# After wrapping, the placeholders become a hyphen and the terminal's codes that turn bold on and off.
 PLACEHOLDERS_TO_OUTPUT: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\033[0m"})
 NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own
 SUMMARY_LENGTH_MAX: Final = 1000  # so high that no subcommand's summary is truncated
@@ -22,7 +22,8 @@ class _HelpMixin:
     def get_help_option(self, ctx: Any) -> Any:
         option = super().get_help_option(ctx)  # type: ignore[misc]  # typer's class follows this mixin
         if option is not None:
-            option.default = False  # typer would import pydantic to convert its own default, None
+            # The default is normally None, and typer would import pydantic only to convert that value.
+            option.default = False
         return option
 
 

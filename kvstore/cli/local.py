@@ -83,7 +83,7 @@ def run_local(size: int, data_dir: Path | None, base_port: int, tour: Tour | Non
 def _record_or_check_layout(path: Path, size: int, base_port: int) -> None:
     """Record the cluster's size and ports in a new directory, or check that a reused directory has the same ones.
 
-    They must not change, because member IDs derive from the ports.
+    The size and the ports must not change, because member IDs derive from the ports.
     """
     layout = {"size": size, "base_port": base_port}
     file = path / LAYOUT_FILE
@@ -196,7 +196,7 @@ async def _monitor(cluster: LocalCluster, console: Console) -> int:
 
 
 def _print_state(member: LocalMember, console: Console, every_state: bool) -> None:
-    """Print the state of a member if it has changed. Without `every_state`, print only that it has exited."""
+    """Print a member's state if it has changed. If `every_state` is false, only an exit is printed."""
     state = member.state()
     if state == member.printed_state:
         return

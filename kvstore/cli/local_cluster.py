@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 POLL_SECONDS: Final = 0.5
-START_POLL_SECONDS: Final = 0.1  # while waiting for a leader
+START_POLL_SECONDS: Final = 0.1  # the shorter poll interval that is used while waiting for a leader
 START_SECONDS: Final = 120.0  # a busy machine can take a minute to start three members
 STOP_SECONDS: Final = 10.0
 LAST_LINES: Final = 5  # how many lines of its log are shown when a member exits
@@ -119,7 +119,11 @@ def _readable(line: str) -> str:
 
 
 def _prepare_child() -> None:
-    """Make a member's process exit when its parent dies, even by SIGKILL. Also protect it from an early SIGHUP."""
+    """Prepare a member's process, between the fork and the start of its program.
+
+    SIGHUP is blocked until the member has a handler for it. The kernel is asked to send the member SIGTERM when its
+    parent dies, so that no member is left running even if the parent is killed with SIGKILL.
+    """
     hangups.hold()
     assert LIBC is not None
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

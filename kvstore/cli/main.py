@@ -21,20 +21,24 @@ GRPC_ENVIRONMENT: Final = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT":
 
 
 def main() -> None:
+    # Variables that are already set keep their values.
     os.environ.update(GRPC_ENVIRONMENT | os.environ)
     if find_spec("kvstore.cli.commands") is None:
+        # Only the client package is installed.
         _run_client_command()
         return
 
     arguments = sys.argv[1:]
     if arguments[:1] == ["serve"]:
+        # Block SIGHUP until the member has a handler for it. The signal would otherwise kill the process during the
+        # slow import below.
         hangups.hold()
-        from kvstore.cli.serve import serve  # imported after `hold`, so that a SIGHUP during this slow import is safe
+        from kvstore.cli.serve import serve
 
         arguments[1:] = [as_ours(argument) for argument in arguments[1:]]
         flags = known_flags(arguments[1:])
         if flags is not None:
-            end(serve(flags))
+            end(serve(flags))  # exits the process
     from kvstore.cli.commands import app
 
     app(prog_name="kvstore", args=arguments)
@@ -74,6 +78,7 @@ def known_flags(arguments: list[str]) -> dict[str, str] | None:
         if not argument.startswith("--") or flag not in SETTINGS:
             return None
         if not equals:
+            # The value is the next argument. If there is none, the default "-" fails the check below, as a flag does.
             text = next(rest, "-")
             if text.startswith("-"):
                 return None

@@ -16,6 +16,8 @@ def option(setting: "Setting", *more_names: str, of: type = str) -> Parameter:
     """Build the typer option for a setting.
 
     An omitted option is None, so that the environment or a file can supply the value.
+
+    `more_names` are other names of the option, such as "-w". `of` is the type of the option's value.
     """
     kind, _, choices = setting.kind.partition("choice:")
     help_text = setting.help

@@ -1,7 +1,7 @@
 """`kvstore replay`: check an app's workflows against the runs that are in progress.
 
-A run goes "astray" if the code no longer matches the steps in its journal. It is "undecided" if it cannot be checked in
-full.
+Each run gets one of three verdicts. It is "ok" if the code still matches the steps that the run's journal has recorded,
+"astray" if the code no longer matches them, and "undecided" if the run cannot be checked in full.
 """
 
 import sys

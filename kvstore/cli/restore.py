@@ -125,7 +125,8 @@ def restore(
         _fail(str(error), _USAGE_ERROR)
     target = _parse_target(at, before_index)
     os.umask(0o077)  # only the owner may access the new files
-    logs.leave_to_program()  # a replay may log, and by default structlog prints to stdout
+    # Replaying log entries may emit log messages, which structlog would print to stdout by default.
+    logs.leave_to_program()
     try:
         kind = source_kind(path)
         _check_target(path, kind, target, timeline)
@@ -134,7 +135,8 @@ def restore(
             notes: list[str] = []
         else:
             restored, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
-        if folder := bucket.Bucket(path).folder:  # the source is local
+        if folder := bucket.Bucket(path).folder:
+            # The source is on a local disk. Record in the new data directory that this backup folder is already in use.
             note_source(folder.absolute(), config.data_dir)
         record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": restored.loaded.revision})
     except OSError as error:

@@ -14,7 +14,7 @@ from kvstore.backup.complete.timeline import FOLDER, has_log
 
 SourceKind = Literal["snapshot", "backup", "data directory", "shipped log"]
 
-# The first bytes of compressed files.
+# The name of each compression tool, by the first bytes of the files that it writes.
 _TOOLS_BY_SIGNATURE = {
     b"\x1f\x8b": "gzip",
     b"PK\x03\x04": "zip",

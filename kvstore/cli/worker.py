@@ -15,7 +15,8 @@ from kvstore.common.sizes import parse_bytes
 if TYPE_CHECKING:
     from kvstore.tasks import App
 
-GC_THRESHOLD: Final = 10_000  # with the default of 700, a worker spends a sixth of its time on collections
+# With Python's default threshold of 700, a worker spends a sixth of its time on garbage collection.
+GC_THRESHOLD: Final = 10_000
 LOG_LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "warning": "warn", "error": "error"}
 
 AppName = Annotated[
@@ -99,9 +100,11 @@ def worker(
         raise typer.BadParameter("--reload and --until-empty cannot be combined")
     module, _, variable = app.partition(":")
     set_up_log = partial(worker_log.set_up, log_level, module.partition(".")[0])
-    standard_log = set_up_log()
+    log_configuration = set_up_log()
+    # Keep a task function that cancels `asyncio.all_tasks()` from cancelling the worker itself.
     worker_tasks.isolate()
-    gc.set_threshold(GC_THRESHOLD)  # before the app is imported, which may set its own
+    # The threshold is set before the app is imported, so that the app can override it.
+    gc.set_threshold(GC_THRESHOLD)
 
     if reload:
         sources = Sources(["-P", "-m", "kvstore", *sys.argv[1:]])
@@ -110,7 +113,8 @@ def worker(
         sources = None
         application = find_app(app)
     worker_log.enable()
-    application.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
+    # The app's hooks may disable kvstore's loggers, so enable the loggers once more after the hooks have run.
+    application.around_worker(worker_log.enable)
     if endpoints:
         application.endpoints = endpoints
 
@@ -125,7 +129,7 @@ def worker(
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,
         entry_point=partial(import_app, module, variable or "app"),
-        task_logger=worker_log.fast_logger(standard_log),
+        task_logger=worker_log.fast_logger(log_configuration),
         until_empty=until_empty,
         sync_schedules=sync_schedules,
         metrics_address=metrics_address,

@@ -20,7 +20,7 @@ from kvstore.member import logs
 from kvstore.tasks.attempt.log_context import label_records
 
 LOGGER: Final = "kvstore.tasks.worker"
-# The attributes that `logging`, structlog and kvstore give a record. Any other one comes from the caller's `extra`.
+# The attributes that `logging`, structlog and kvstore give a record. All others come from the caller's `extra`.
 _STANDARD_RECORD_FIELDS: Final = {
     *vars(logging.makeLogRecord({})),
     *("message", "asctime", "_logger", "_name", "kvstore_task_id", "kvstore_task_name", "kvstore_task_attempt"),
@@ -49,12 +49,13 @@ def set_up(level: str | None, package: str) -> object:
 
 
 def _extend_processors(handler: logging.Handler) -> None:
-    """Add what an app needs to a member's log: `extra` fields, structlog's context variables and readable events."""
+    """Extend a member's log format with what apps need, such as `extra` fields and structlog's context variables."""
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
     handler.formatter.processors = [_add_fields, *handler.formatter.processors]
     processors = structlog.get_config()["processors"]
     processors.insert(1, structlog.contextvars.merge_contextvars)  # just after the filter by level
-    # The last processor passes the event to `logging`. As an `Event`, the app's handlers print it as one line of text.
+    # The last processor passes the event to `logging`. Wrap the event in an `Event` before that, so that the app's
+    # handlers print it as one line of text.
     processors.insert(-1, lambda _logger, _method, event: Event(event))
 
 
@@ -96,7 +97,7 @@ def _unpack_json_message(event: dict[str, Any]) -> dict[str, Any]:
     message = fields.pop(message_keys[0])
     fields.pop("exc_info", None)  # the renderer would attach the current exception, not the logged one
     with suppress(ValueError, RecursionError):  # stderr may be closed
-        if sys.stderr.isatty():  # the console's renderer takes these only as text
+        if sys.stderr.isatty():  # the console's renderer requires these two fields to be strings
             fields |= {name: str(fields[name]) for name in ("exception", "stack") if name in fields}
     return fields | event | {"event": message}
 
@@ -164,7 +165,7 @@ def fast_logger(configuration: object) -> Any:
 
 
 def _current_configuration() -> object:
-    """Return a snapshot of the handlers and processors. Comparing two shows whether the app has changed logging."""
+    """Return a snapshot of the handlers and processors. A later snapshot differs if the app has configured logging."""
     loggers = [logging.getLogger(name) for name in ("", "kvstore", "kvstore.tasks", LOGGER)]
     handlers = [(handler, handler.formatter, handler.level) for logger in loggers for handler in logger.handlers]
     return handlers, list(structlog.get_config()["processors"])

@@ -82,6 +82,7 @@ def _exit_despite_threads(code: int) -> None:
 
 
 def _exit_now(code: int) -> NoReturn:
+    """Flush stdout and stderr, and exit without waiting for other threads."""
     try:
         end(code)
     finally:

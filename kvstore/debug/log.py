@@ -24,7 +24,10 @@ def open_log(path: Path) -> LogImage:
 
 
 def summary(image: LogImage) -> dict[str, Any]:
-    """Return the Raft state that a member would load from this log at startup."""
+    """Return the Raft state that a member would load from this log at startup.
+
+    A position in the log is written as INDEX@TERM.
+    """
     state = image.hard_state
     return {
         "path": str(image.path),
@@ -43,14 +46,14 @@ def summary(image: LogImage) -> dict[str, Any]:
 def entries(image: LogImage, low: int, high: int, show_values: bool) -> Iterator[dict[str, Any]]:
     """Yield the entries with an index from `low` to `high`, without those that were overwritten or compacted."""
     for entry in image.entries(low, high):
-        head = {
+        metadata = {
             "index": entry.index,
             "term": entry.term,
             "kind": entry.kind.name.lower(),
             "bytes": len(entry.data),
             "committed": entry.index <= image.hard_state.commit,
         }
-        yield head | contents(entry, show_values)
+        yield metadata | contents(entry, show_values)
 
 
 def records(image: LogImage, low: int, high: int) -> Iterator[dict[str, Any]]:

@@ -1,6 +1,6 @@
 """Reads traces of members (--raft-trace) and of the simulator into one list of events, in the order of time.
 
-    {"ns":12442681706703,"node":"ec13","term":1,"fact":"became leader"}      a member; JSON, one fact a line
+    {"ns":12442681706703,"node":"ec13","term":1,"fact":"became leader"}      a member; JSON, one event per line
          10.101   n3 vote   C  t4 0/0/0/0/0   asks n1 n2 ...                 the simulator; virtual milliseconds
 
 Members on the same machine have the same monotonic clock, so their traces can be read together. Their times count from

@@ -30,7 +30,7 @@ IdempotencyKey: TypeAlias = Annotated[
         help="Identifies this write: a repeat within five minutes changes nothing and prints the same result."
     ),
 ]
-# These two map the values of --sort-by and --order to the client's. "" stands for an omitted option.
+# These two tables map the values of --sort-by and --order to the client's arguments. "" is an omitted option.
 SORT_BY: "Final[dict[str, SortBy]]" = {
     "": "key",
     "key": "key",

@@ -54,7 +54,8 @@ def parse_point(text: str, now: datetime) -> int | datetime:
 def from_arguments(text: str, *, is_state: bool = False) -> dict[str, Any]:
     """Parse --from into the client's `from_revision` or `from_time`.
 
-    is_state: a time means the state after the changes at that time, and not the start of a range of changes.
+    By default, a time marks the start of a range of changes, which includes the changes made at that time. With
+    `is_state`, it selects the state of the store after those changes.
     """
     return point("from_", text, is_state=is_state)
 
@@ -146,7 +147,8 @@ def print_change(session: Session, change: Change) -> None:
     else:
         write("\t".join(columns(change)))
         user = f"by {text_of(change.user.encode())}" if change.user else ""
-        if text := joined("; ", user, ttl_text(change)):  # on stderr, because scripts rely on the columns
+        # The user and the TTL go to stderr, because scripts rely on the columns of stdout.
+        if text := joined("; ", user, ttl_text(change)):
             say(f"\t{text}")
     flush()
 

@@ -1,4 +1,8 @@
-"""Helpers for export, import and make-mirror: they read keys with their TTLs, and skip messages and offsets."""
+"""Helpers for export, import and make-mirror: they read keys with their TTLs, and skip messages and offsets.
+
+Topics store their messages, and subscriptions their offsets, under reserved keys. Copying such a key would publish a
+message or move an offset in the destination.
+"""
 
 import sys
 import time
@@ -27,6 +31,8 @@ TTLS_UNSUPPORTED: Final = "the destination cannot store TTLs, so keys are writte
 
 @dataclass(slots=True)
 class Warnings:
+    """A callable that prints each distinct warning only once."""
+
     printed: set[str] = field(default_factory=set)
 
     def __call__(self, text: str, location: str = "") -> None:

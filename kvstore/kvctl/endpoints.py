@@ -37,7 +37,7 @@ async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...],
     """Return the endpoints to query, and a description of each member that has no client URL."""
     if not cluster:
         return session.settings.endpoints, []
-    # Not linearizable, so that it works without a leader.
+    # The request is not linearizable, so that it also works without a leader.
     members = (await session.client.member_list(linearizable=False)).members
     urls: list[str] = []
     unpublished = []
@@ -51,6 +51,7 @@ async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...],
 async def query_each(
     session: Session, urls: tuple[str, ...], request: Callable[["Client", str], Awaitable[R]]
 ) -> list[tuple[str, R | ClientError]]:
+    """Send the request to all URLs concurrently, and return each URL with its response or its error."""
     async with session.new_client(urls) as client:
 
         async def call(url: str) -> R | ClientError:

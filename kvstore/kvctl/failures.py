@@ -123,7 +123,7 @@ def explain(error: errors.ClientError, reason: str = "") -> Failure:
 
 
 def _next_step(error: errors.ClientError) -> str:
-    """Return the advice for this exact error, or else for the nearest of its classes, or else ""."""
+    """Return the advice for this error's message, or else for its most specific class. Return "" if there is none."""
     if step := _NEXT_STEPS_BY_TEXT.get(KvError(error.code, error.message)):
         return step
     for cls in type(error).__mro__:

@@ -3,7 +3,7 @@
 Only the module of the invoked subcommand is imported, so that kvctl starts quickly. Help and completion import the
 rest.
 
-A subcommand's path is its full name, such as "lease grant". There, "lease" is a group.
+A subcommand's path is its full name, such as "lease grant". In that path, "lease" is the name of a group.
 """
 
 import gc
@@ -115,7 +115,8 @@ GROUPS: Final = {
 }
 _CONTEXT_SETTINGS: Final = {"help_option_names": ["-h", "--help"]}
 _TOP_LEVEL: Final = ""  # the group of the subcommands whose path is one word
-_GC_THRESHOLD: Final = 100_000  # imports create many objects and no garbage, so a short command needs no collection
+# Imports create many objects but no garbage. With this high threshold, a short command never runs the collector.
+_GC_THRESHOLD: Final = 100_000
 
 
 def function_name(path: str) -> str:

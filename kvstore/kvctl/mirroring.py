@@ -27,7 +27,8 @@ from kvstore.kvctl.formats import quote
 TXN_BYTES_MAX: Final = 512 * 1024
 RETRY_SECONDS: Final = 1.0
 REFRESH_SECONDS: Final = 5.0
-REFRESH_KEYS: Final = 5000  # TTLs read per poll, round-robin, in addition to those that are about to expire
+# Each poll reads the TTLs of all keys that are about to expire, and of this many other keys, which take turns.
+REFRESH_KEYS: Final = 5000
 TTL_SECONDS_MIN: Final = 30.0
 DRIFT_SECONDS: Final = 1.0  # a smaller change in the expiry time is treated as latency, not as a renewal
 
@@ -38,7 +39,7 @@ Deadlines = dict[bytes, float | None]
 
 class Change(NamedTuple):
     revision: int
-    kv: KeyValue  # as the source has it
+    kv: KeyValue  # the key and the value in the source cluster
     is_put: bool
 
 
@@ -241,7 +242,7 @@ class Mirror:
         return await self._target.txn(then=operations)
 
     def _needs_renewal(self, key: bytes, deadline: float | None, urgent_before: float) -> bool:
-        """Return whether the copy needs a new TTL, because the source's was removed, runs out soon or has changed."""
+        """Return whether the copy needs a new TTL, because the original's TTL was removed, ends soon or has changed."""
         if deadline is None or deadline < urgent_before:
             return True
         return abs(deadline - self._poll_queue.copied_deadline(key)) > DRIFT_SECONDS
@@ -258,7 +259,7 @@ class Mirror:
                 await self._write({key: kv.value}, deadlines)
 
     def _schedule_poll(self, key: bytes, deadline: float | None) -> None:
-        """Poll the key after all others, or no longer if its copy has no TTL."""
+        """Move the key to the end of the poll queue, or remove it from the queue if its copy has no TTL."""
         if deadline is not None and self._copies_ttls:
             self._poll_queue.move_to_end(key, deadline)
         else:

@@ -37,7 +37,10 @@ class Session:
 
     @property
     def is_for_people(self) -> bool:
-        """Whether the output is a table or goes to a terminal. Scripts parse any other output, so it never changes."""
+        """Whether the output is meant for people: a table, or simple output on a terminal.
+
+        Scripts may parse any other output, so its format must stay the same between releases.
+        """
         if self.write_out is WriteOut.SIMPLE:
             return sys.stdout.isatty()
         return self.write_out is WriteOut.TABLE
@@ -66,7 +69,8 @@ class Session:
             await self.client.close()
 
     def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
-        from kvstore.client.client import Client  # the package would also load the modules of all other calls
+        # Importing Client from the package `kvstore.client` would load the modules of all its calls, which is slower.
+        from kvstore.client.client import Client
 
         settings = self.settings
         return Client(

@@ -145,7 +145,10 @@ def _without(layer: RawValues, *flags: str) -> RawValues:
 
 
 def _with_one_identity(layers: list[RawValues]) -> list[RawValues]:
-    """Keep either the user or the token file: the one that the highest layer names."""
+    """Return the layers with only one way to authenticate: either a user or a token file.
+
+    The highest layer that sets one of them decides. Raises SettingsError if that layer sets both.
+    """
     identities = [layer for layer in layers if _has_any(layer, "user", "token-file")]
     if not identities:
         return layers

@@ -31,9 +31,9 @@ from kvstore.pb import rpc_pb2
 _PROMPTS: Final = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
 _PENDING_LINES_MAX: Final = 100  # how far to look for stray input after the transaction
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*"'  # "text with \" escapes"
-# Such as `mod("job") > "0"`.
+# Matches a comparison, such as `mod("job") > "0"`.
 _COMPARE: Final = re.compile(rf"(?P<target>\w+)\((?P<key>{_QUOTED})\)\s*(?P<op>!=|=|<|>)\s*(?P<value>{_QUOTED})")
-# "in work", 'in work' or job, followed by whitespace or the end of the line.
+# Matches one word, such as "in work", 'in work' or job, followed by whitespace or the end of the line.
 _WORD: Final = re.compile(rf"\s*(?:(?P<double>{_QUOTED})|'(?P<single>[^']*)'|(?P<plain>[^\s\"']\S*))(?=\s|$)")
 # \x41, \u0041, \U00000041, the octal \101, or a single character as in \n.
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([0-7]{3})|(.))")
@@ -87,7 +87,10 @@ def stdin_lines(*, prompt: bool) -> Iterator[str]:
 
 
 def _pending_lines() -> list[str]:
-    """Read stdin without waiting, since a program may keep the pipe open until it has the result."""
+    """Return the lines that are already waiting on stdin.
+
+    The read must not block, because the calling program may keep the pipe open until it has received the result.
+    """
     rest: list[str] = []
     with suppress(OSError, AttributeError), ExitStack() as restore:
         if not sys.stdin.isatty():

@@ -8,6 +8,8 @@ there is a quorum.
 
 The exit code is 0 after SIGTERM or SIGINT, and 1 after a fatal error. The first signal transfers leadership, lets calls
 in flight finish and makes the state durable. A second signal exits immediately. SIGHUP reloads the certificates.
+
+In this module, `front` is the name of the RPC implementation, such as "native" or "grpcio".
 """
 
 import asyncio
@@ -139,7 +141,9 @@ async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[]
     lag = LoopLag() if wants_lag() or config.admin_socket is not None else None
     front = await _check_front(config)
 
-    members: list[Member] = []  # the members from which a corrupt store can be repaired
+    # The members from which a corrupt store can be repaired. The store's error handler shares this list, which stays
+    # empty until the store is open.
+    members: list[Member] = []
     store_options = _store_options(config, members, die)
     peer_factories: dict[str, Any] = {
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
@@ -200,10 +204,11 @@ def _track_members(server: KvServer, members: list[Member]) -> None:
 
 def _store_options(config: ServerConfig, members: list[Member], die: Die) -> StoreOptions:
     def unreadable(error: StoreError) -> None:
+        """Handle a failed read of the store. If the store is corrupt and has peers, mark it for repair first."""
         if not isinstance(error, StoreCorrupt):
             die(error)
         if not members and config.repair_from_peers:
-            return  # the store is being opened, and open_member repairs it
+            return  # the store is being opened, and `open_member` will repair it
         if len(members) > 1:
             # Ignore a failure to mark the directory for repair, so that the corruption is still reported.
             with contextlib.suppress(OSError):
@@ -244,17 +249,17 @@ async def _until_stopped(server: KvServer, starting: asyncio.Task[None], stoppin
     failed = asyncio.create_task(server.wait_failed())
     stopped = asyncio.create_task(stopping.wait())
     corrupt = asyncio.create_task(server.corruption.damaged.wait())
-    reasons = [failed, stopped, corrupt]
+    stop_conditions = [failed, stopped, corrupt]
 
-    await asyncio.wait([*reasons, starting], return_when=asyncio.FIRST_COMPLETED)
-    if not any(reason.done() for reason in reasons):
+    await asyncio.wait([*stop_conditions, starting], return_when=asyncio.FIRST_COMPLETED)
+    if not any(reason.done() for reason in stop_conditions):
         error = starting.exception()
         if error is not None:
             die(error)
-        await asyncio.wait(reasons, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
     if failed.done():
         die(failed.result())
-    for reason in reasons:
+    for reason in stop_conditions:
         reason.cancel()
 
 
@@ -284,8 +289,10 @@ async def _start(
     """Start the member, open its ports, and log the line that scripts wait for."""
     metrics_urls = await http.start_metrics()
     await server.start()
-    own = server.peers.own
-    if own is None or not own.instance:  # the member has never been ready, so its store may be far behind
+    own_member = server.peers.own
+    if own_member is None or not own_member.instance:
+        # This member has never been ready, so its store may be far behind. Give it time to catch up before clients
+        # connect. `published` is set once the member's name and URLs have gone through the log.
         await is_set_within(server.published, NEW_MEMBER_SECONDS)
     urls = await rpc.start(list(config.listen_client_urls))
     http_urls = await http.start_clients()

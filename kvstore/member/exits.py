@@ -1,6 +1,6 @@
 """How a member's process exits after a fatal error, and what its last log line says.
 
-After a disk error or an error in apply, the stored state is unknown, so no further response may be sent. The process
+After a disk error or a failure to apply an entry, the stored state is unknown, so no response may be sent. The process
 logs one line and calls os._exit or os.execv, which skip all handlers that could still send something.
 """
 
@@ -30,7 +30,8 @@ def die(error: BaseException) -> NoReturn:
     if isinstance(error, NeedsRepair):
         log.error("member is restarting to repair its store", reason=explain(error))
         logs.flush()
-        # The new program inherits the umask and the blocked signals. SIGHUP must wait until it has a handler again.
+        # The new program inherits the umask and the blocked signals. Give it the original umask, and block SIGHUP until
+        # it has installed its handler.
         umask.restore()
         hangups.hold()
         with suppress(OSError):  # if the restart fails, exit as for any other error

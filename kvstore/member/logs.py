@@ -67,7 +67,8 @@ def _json_renderers(with_caller: bool) -> list[Any]:
         structlog.processors.JSONRenderer(sort_keys=False),
     ]
     if with_caller:
-        renderers.insert(0, _add_caller)  # first, because the next processor removes the record that it reads
+        # `_add_caller` must come first, because it reads the log record, which `remove_processors_meta` removes.
+        renderers.insert(0, _add_caller)
     return renderers
 
 
@@ -77,7 +78,7 @@ def _set_levels(level: int) -> None:
     logging.root.setLevel(max(level, logging.INFO))
     for ours in ("kvstore", "raft"):
         logging.getLogger(ours).setLevel(level)
-    logging.getLogger("kvstore.audit").setLevel(logging.INFO)  # no level turns the audit log off
+    logging.getLogger("kvstore.audit").setLevel(logging.INFO)  # --log-level must not turn the audit log off
     for noisy in ("asyncio", "grpc", "grpc._cython.cygrpc"):
         logging.getLogger(noisy).setLevel(max(level, logging.WARNING))
 

@@ -1,4 +1,4 @@
-"""Finds the folders of a member that do not outlast its service or its container.
+"""Warns if a member's data or backups are in a folder that is deleted with its systemd service or its container.
 
 In a line of Linux's mount table, the fourth field is the mounted directory and the fifth is the mount point. The type
 of the file system follows the dash:
@@ -38,7 +38,10 @@ def _read_mounts(table: Path) -> dict[Path, str]:
 
 
 def _folders(config: ServerConfig) -> Iterator[Path]:
-    """Yield the member's local folders. Links are not resolved, because that would block on a share that hangs."""
+    """Yield the member's data directory and, if it is local, its backup folder.
+
+    Symbolic links are not resolved, because that would block if a network share does not respond.
+    """
     yield config.data_dir.absolute()
     backups = parse_location(config.backup_url) if config.backup_url else config.backup_dir
     if isinstance(backups, Path):

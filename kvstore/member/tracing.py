@@ -45,7 +45,7 @@ WRITE_METHODS: Final = frozenset(("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Dele
 class _Fsync(NamedTuple):
     began: float
     ended: float
-    last_index: int  # of the log when the fsync ended
+    last_index: int  # the last index of the Raft log when the fsync ended
 
 
 class _AnsweredWrite(NamedTuple):
@@ -145,7 +145,8 @@ class Tracing:
         A write's response is sent while its entry is applied, so all responses since the last batch belong to this one.
         """
         apply_began = Histogram.now() - seconds
-        index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
+        # The applied index is read only now, because it had not advanced yet when the responses were sent.
+        index = self._applied_index()
         writes = self._answered_writes
         self._answered_writes = []
         for write in writes:
@@ -172,4 +173,5 @@ class Tracing:
         intervals = pairwise([*starts.values(), ended])
         for name, (since, until) in zip(starts, intervals, strict=True):
             part = self._tracer.start_span(name, context, start_time=self._unix_nanoseconds(since))
-            part.end(self._unix_nanoseconds(max(since, until)))  # a majority may commit before this member's fsync ends
+            # A majority may commit the entry before this member's fsync ends. `max` prevents a negative duration then.
+            part.end(self._unix_nanoseconds(max(since, until)))

@@ -1,4 +1,7 @@
-"""The settings of the audit stream, and its policy: ordered rules, of which the first that matches decides."""
+"""The settings of the audit stream.
+
+The audit policy is a list of rules. The first rule that matches a request decides whether the request is logged.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,8 +15,8 @@ KINDS: Final = ("login", "denied", "write", "read", "status")
 @dataclass(frozen=True, slots=True)
 class AuditRule:
     kinds: tuple[str, ...] = KINDS
-    users: tuple[str, ...] = ()  # empty: every user
-    prefixes: tuple[bytes, ...] = ()  # empty: every request, even one that names no key
+    users: tuple[str, ...] = ()  # if empty, the rule applies to every user
+    prefixes: tuple[bytes, ...] = ()  # if empty, the rule applies to every request, even one that names no key
     log: bool = True
 
     def matches(self, kind: str, user: str, low: bytes, high: bytes | None) -> bool:
@@ -25,7 +28,8 @@ class AuditRule:
         if not self.prefixes:
             return True
 
-        # A wide range must not escape the log. So an overlap is enough to log it, but not to leave it out.
+        # A client must not be able to avoid the audit log by requesting a wider range. So a rule that logs applies if
+        # any key of the range has the prefix, but a rule that suppresses logging applies only if all keys have it.
         if self.log:
             return any(_overlaps(prefix, low, high) for prefix in self.prefixes)
         return any(_covers(prefix, low, high) for prefix in self.prefixes)
@@ -42,7 +46,8 @@ def _covers(prefix: bytes, low: bytes, high: bytes | None) -> bool:
     """Whether every key of [low, high) has the prefix."""
     if high is None or not low.startswith(prefix):
         return False
-    prefix_end = prefix[:-1] + bytes([prefix[-1] + 1])  # a prefix is UTF-8, which has no byte 0xff
+    # Incrementing the last byte cannot overflow, because a prefix is UTF-8, which never contains the byte 0xff.
+    prefix_end = prefix[:-1] + bytes([prefix[-1] + 1])
     return high <= prefix_end
 
 

@@ -80,7 +80,11 @@ def _has_data(data_dir: Path) -> bool:
 def initial_cluster(
     values: Values, name: str, peer_urls: tuple[str, ...], data_dir: Path
 ) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return (name, peer URLs) for each member of a new cluster, sorted. Our own entry is validated as in etcd."""
+    """Return (name, peer URLs) for each member of a new cluster, sorted by name.
+
+    As in etcd, --initial-cluster must list this member's `name` with exactly its `peer_urls`, unless the member already
+    has data. Raises SettingsError otherwise.
+    """
     text = values.text("initial-cluster")
     if not text:
         return ((name, peer_urls),)
@@ -93,11 +97,11 @@ def initial_cluster(
             "initial-cluster",
             f"this member, --name={name}, is not in it; it has {', '.join(sorted(members))}",
         )
-    own = tuple(sorted(members[name]))
-    if own != peer_urls:
+    own_urls = tuple(sorted(members[name]))
+    if own_urls != peer_urls:
         raise values.error(
             "initial-cluster",
-            f"it has {name}={','.join(own)}, but --initial-advertise-peer-urls is {','.join(peer_urls)}; "
+            f"it has {name}={','.join(own_urls)}, but --initial-advertise-peer-urls is {','.join(peer_urls)}; "
             "both must be the same",
         )
     return tuple((member, tuple(sorted(urls))) for member, urls in sorted(members.items()))

@@ -50,7 +50,8 @@ COMPATIBLE: Final = [
     _alias("experimental-distributed-tracing-service-name", "text", "distributed-tracing-service-name"),
     _alias("experimental-distributed-tracing-instance-id", "text", "distributed-tracing-instance-id"),
     Setting("feature-gates", "text", "", "etcd 3.6's feature gates, such as LeaseCheckpoint=true.", OTHER),
-    _ignored("client-cert-file"),  # etcd's gateway uses this to connect to its own server; kvstore's does not connect
+    # etcd's HTTP gateway uses these two files to connect to its own server. kvstore's gateway needs no connection.
+    _ignored("client-cert-file"),
     _ignored("client-key-file"),
     # This key may appear in the client section of etcd's YAML file, but has no meaning there.
     _ignored("skip-client-san-verification", "bool", "false", "true"),

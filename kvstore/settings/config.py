@@ -211,12 +211,12 @@ def _compaction_retention(values: Values) -> float:
 
 
 def _snapshot_rate(values: Values) -> int:
-    pace = values.integer("snapshot-bytes-per-second", low=0)
-    if 0 < pace < SNAPSHOT_PACE_MIN:
+    rate = values.integer("snapshot-bytes-per-second", low=0)
+    if 0 < rate < SNAPSHOT_PACE_MIN:
         raise values.error(
-            "snapshot-bytes-per-second", f"{pace} must be 0 (the default rate) or at least {SNAPSHOT_PACE_MIN}"
+            "snapshot-bytes-per-second", f"{rate} must be 0 (the default rate) or at least {SNAPSHOT_PACE_MIN}"
         )
-    return pace
+    return rate
 
 
 def _auth(values: Values) -> AuthSettings:
@@ -272,8 +272,8 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     if joins and not values.given("listen-peer-urls"):
         listen_peer_urls = (JOINING_PEER_LISTENER,)
     # A joining member can discover the address at which its peers reach it.
-    finds_itself = joins and not values.given("initial-advertise-peer-urls")
-    peer_urls = () if finds_itself else values.urls("initial-advertise-peer-urls")
+    discovers_own_address = joins and not values.given("initial-advertise-peer-urls")
+    peer_urls = () if discovers_own_address else values.urls("initial-advertise-peer-urls")
     check_listeners(values)
     # By default, a learner that was added by hand behaves as in etcd: it stays a learner and forwards nothing.
     requests_promotion = joins or values.given("vote-after")
@@ -332,7 +332,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         log_segment_bytes=values.integer("log-segment-bytes", low=4096, high=1 << 30),
         sync=values.text("sync"),
         max_txn_ops=values.integer("max-txn-ops", low=1, high=100_000),
-        # Counting more keys would block the event loop.
+        # The limit is enforced by counting the keys of a delete. Counting more than this would block the event loop.
         max_delete_keys=values.integer("max-delete-keys", low=0, high=100_000),
         max_response_memory_bytes=_zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
         store_cache_bytes=_zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),

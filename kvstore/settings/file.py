@@ -15,7 +15,9 @@ from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SECONDS_MAX, RawValue, RawValues, SettingsError, check_known
 
-NANOSECONDS_MIN: Final = SECONDS_MAX  # unitless numbers this large are nanoseconds; no setting is below 0.1 s
+# A number without a unit is read as nanoseconds if it is at least this large. That is 0.1 seconds, and no setting needs
+# a shorter duration.
+NANOSECONDS_MIN: Final = SECONDS_MAX
 UNCLEAR_MIN: Final = 10**6  # unitless numbers this large are ambiguous: 10**6 could mean 1 ms or twelve days
 
 
@@ -92,7 +94,10 @@ def _without_exponent(text: str) -> str:
 
 
 def _with_unit(text: str, origin: str, notes: list[str]) -> str:
-    """Add the unit to a duration that is only a number."""
+    """Decide the unit of a duration that is only a number.
+
+    Nanoseconds get the suffix "ns". Seconds are returned unchanged, because they are the default unit.
+    """
     try:
         number = float(text)
     except ValueError:

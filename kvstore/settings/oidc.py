@@ -58,7 +58,7 @@ def oidc_options(values: Values, flag_prefix: str = "oidc") -> OidcOptions | Non
 
 
 def second_oidc_options(values: Values) -> OidcOptions | None:
-    """Like `oidc_options`, for --oidc-second-*. No user name may be within the reach of both issuers."""
+    """Like `oidc_options`, for --oidc-second-*. Also checks that the two issuers cannot produce the same user name."""
     first = oidc_options(values)
     second = oidc_options(values, "oidc-second")
     if first is None or second is None:

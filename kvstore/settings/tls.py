@@ -120,7 +120,7 @@ def _check_effective(values: Values, prefix: str, ports: list[_Listener], *, has
 
 
 def _plain_url_note(port: _Listener, prefix: str) -> str:
-    """Return the log message for a URL without TLS beside a certificate. As in etcd, that is not an error."""
+    """Return the log message for a URL that lacks TLS although a certificate is set. As in etcd, this is allowed."""
     flag, url = port
     if prefix == "peer-" and url.startswith("http://"):
         return f"--{flag}: {url} uses TLS because of --peer-cert-file, so its peers need an https:// URL for it"
@@ -159,7 +159,8 @@ def _certificate_restrictions(
     values: Values, prefix: str, ca_flag: str, *, has_ca: bool
 ) -> tuple[tuple[str, ...], tuple[str, ...], Path | None]:
     """Return the extra checks on a signed certificate: allowed common names, allowed host names, and the CRL."""
-    side = prefix or "client-"  # unlike the other flags of the client ports, these have a prefix
+    # Most TLS flags of the client ports have no prefix, but these three begin with "client-".
+    side = prefix or "client-"
     names_flag = f"{side}cert-allowed-cn"
     hosts_flag = f"{side}cert-allowed-hostname"
     crl_flag = f"{side}crl-file"

@@ -71,7 +71,7 @@ class Relay:
             self._open.clear()
 
     async def serve(self, reader: StreamReader, writer: StreamWriter) -> None:
-        # The relay's exit cancels this task, and asyncio would log that.
+        # This task is cancelled when the relay process exits. Suppress the cancellation, which asyncio would log.
         with suppress(asyncio.CancelledError), closing(writer):
             await self._connect(reader, writer)
 

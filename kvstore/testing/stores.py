@@ -78,7 +78,8 @@ def main() -> None:
     from kvstore.embedded import Member
 
     def start() -> Member:
-        member = Member(heartbeat_interval="20", election_timeout="100")  # elects itself after one heartbeat
+        # A single member elects itself after one heartbeat interval, so a short interval makes it start quickly.
+        member = Member(heartbeat_interval="20", election_timeout="100")
         member.start()
         return member
 

@@ -28,7 +28,8 @@ async def auth_enable(session: SimpleOrJson) -> None:
     kvctl auth enable
     """
     client = session.client
-    await warn_of_readers(session)  # afterwards, this client may have no user
+    # Warn first. Once authentication is enabled, a client without credentials can no longer read the permissions.
+    await warn_of_readers(session)
     try:
         header = await client.auth.enable()
     except PreconditionFailed as error:
@@ -100,7 +101,8 @@ async def auth_workers(
 
 async def warn_of_readers(session: Session) -> None:
     """Warn if users who may only read a queue can also take and complete its tasks."""
-    with suppress(ClientError):  # etcd and older members have no such setting, and `auth status` needs no user
+    # The warning is optional, so a failed request is ignored. For example, etcd and older members do not support it.
+    with suppress(ClientError):
         _warn_if_readers_can_work(await session.client.auth.access())
 
 

@@ -89,7 +89,8 @@ async def _download(
 ) -> Header:
     """Write the streamed backup to `out`, which is a file in `folder`, and return the backup's header."""
     try:
-        with warnings.catch_warnings():  # kvctl has its own warning, which also covers members of earlier releases
+        # Hide the client's warning. `backup_create` prints its own, which also works with members of earlier releases.
+        with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "the member could not reach a majority")
             first_part = await anext(parts)
     except Unimplemented:
@@ -170,7 +171,8 @@ def _is_folder(location: str) -> bool:
     if location.endswith(".db"):
         return False
     try:
-        is_backup(location)  # a probe: it raises if there is no file to read
+        # The result is not needed. The call raises BucketError if there is no file at this location.
+        is_backup(location)
     except Transient:  # a temporary failure says nothing about the location
         raise
     except BucketError:  # try it as a folder; if the object store is down, the listing will report that

@@ -1,6 +1,6 @@
 """`kvctl check`: compare the keys of all members, and repair those that differ.
 
-The members hash their keys in parts, one request for each part. This module adds up the results for each member.
+The members hash one range of keys, called a part, per request. This module combines each member's results.
 """
 
 import sys
@@ -37,7 +37,7 @@ class _MemberReport:
     """
 
     name: str
-    hash: int = 0  # of all parts so far
+    hash: int = 0  # the combined hash of all parts that have been compared so far
     revision: int = 0
     compact_revision: int = 0
     findings: dict[str, Any] = field(default_factory=dict)
@@ -50,7 +50,8 @@ class _MemberReport:
     def is_corrupt(self) -> bool:
         if "wrong" in self.findings:
             return True
-        # A member with an alarm that did not respond may be down for a repair, which must not be started twice.
+        # An alarm counts only if the member responded. Otherwise the member may already be down for a repair, which
+        # must not be started twice.
         return "alarm" in self.findings and self.was_compared
 
     def add_hash(self, part_hash: int) -> None:

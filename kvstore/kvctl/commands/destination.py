@@ -156,7 +156,10 @@ def _ambiguity_warning(catalog: "Catalog") -> str:
 def verify_destination(
     session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool, deletes: bool
 ) -> None:
-    """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure."""
+    """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure.
+
+    `keys` are the encryption keys. `is_deep` and `deletes` are the options --deep and --delete-corrupt.
+    """
     from kvstore.backup.complete.archive import list_backups
     from kvstore.backup.complete.bucket import Bucket
     from kvstore.backup.complete.catalog import read_catalog

@@ -68,7 +68,8 @@ async def _say_shipping(session: Session, url: str) -> None:
         async with session.new_client((url,)) as client:
             reports = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
         if reports:
-            # A failure ranks first, then a stale log, then the active shipper before a standby, and then the lag.
+            # Show the most serious report: a failure if there is one, or else a stale log. Among equal reports, prefer
+            # the member that ships the log to a standby, and then the member with the highest lag.
             worst = max(
                 reports, key=lambda report: (report.problem, report.is_stale, not report.is_standby, report.lag)
             )

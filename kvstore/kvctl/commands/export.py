@@ -49,7 +49,7 @@ async def export(
     warn = Warnings()
     counted = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
     revision = rev or counted.header.revision
-    key_with_ttl = await session.client.find_ttl(raw_prefix)  # the first such key, or None
+    key_with_ttl = await session.client.find_ttl(raw_prefix)  # None if no key under the prefix has a TTL
     is_jsonl = destination.suffix == ".jsonl"
     if key_with_ttl and not is_jsonl:
         warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(key_with_ttl))
@@ -86,7 +86,10 @@ async def _read_keys(client: "Client", prefix: bytes, revision: int, with_ttls: 
 
 
 async def _write_jsonl(file: Path, kvs: Keys, prefix_length: int, progress: Progress) -> int:
-    """Write the keys and return their number. The prefix is cut off, so that an import can give them another."""
+    """Write the keys, and return how many were written.
+
+    The keys are written without their prefix, so that an import can put them under another prefix.
+    """
     count = 0
     with replacing(str(file)) as out:
         async for kv, deadline in kvs:

@@ -54,10 +54,11 @@ async def feature_level(
 
 
 async def _say_whether_level_is_held(session: Session) -> None:
+    """Report whether something, such as an older member or --hold-feature-level, keeps the level from rising."""
     try:
         await session.client.check_feature_level(levels.NEWEST)
     except UpgradeRequired as error:
-        # A current member's message has the form "... yet: REASON", which may be in parentheses.
+        # The message has the form "... yet: REASON", possibly in parentheses. Older members give no reason.
         _, has_reason, reason = error.message.partition(" yet: ")
         reason = reason.removesuffix(")") if has_reason else "this member runs an older release"
         say(f"The level stays as it is: {reason}")

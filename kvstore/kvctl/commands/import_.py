@@ -97,7 +97,8 @@ async def import_(
 
     with records.checked() as (items, total):
         if dry_run:
-            _preview(session, items, options.format or "directory")  # checking a file has set its format
+            # For a file, `checked` has detected the format. Only a directory has no format.
+            _preview(session, items, options.format or "directory")
         else:
             open_journal = Journal(journal or default_path(source, raw_prefix))
             finished = False

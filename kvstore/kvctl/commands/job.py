@@ -68,7 +68,7 @@ async def job_run(
 
 
 async def _default_keep(client: "Client") -> int:
-    """Return how many backups to keep, so that none is deleted that a schedule keeps."""
+    """Return the default of --keep, which is high enough not to delete any backup that a schedule would keep."""
     counts = [BACKUPS_KEPT]
     for schedule in await client.tasks.schedules():
         if schedule.queue == BACKUP_QUEUE:

@@ -195,7 +195,8 @@ async def _get_readable(
     """Read the parts of a range that the user may read, all at one revision."""
     first_part, *other_parts = await _readable_parts(client, key, end)
     result = await client.get(*first_part, revision=revision, limit=limit, **options)
-    revision = revision or result.header.revision  # 0 means the latest, so keep to the first part's revision
+    # If no revision was requested, read the other parts at the revision at which the first part was read.
+    revision = revision or result.header.revision
     for part in other_parts:
         part_result = await client.get(*part, revision=revision, limit=limit, **options)
         kvs = result.kvs + part_result.kvs
@@ -216,7 +217,8 @@ async def _readable_parts(client: "Client", key: bytes, end: bytes | None) -> li
     requested = range_bounds(key, end or b"")  # the interval [low, high), where a `high` of None is unbounded
     parts = list(readable.within(*requested))
     if not parts:
-        return [(key, end)]  # the member then refuses the read
+        # Nothing is readable. Request the whole range, so that the user gets the member's permission error.
+        return [(key, end)]
     return [(low, high or _OPEN_END) for low, high in parts]
 
 

@@ -28,7 +28,8 @@ VALUE_BYTES: Final = 1024
 UNLIMITED_RATE: Final = 0
 LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
 
-RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts per second, clients
+# The puts per second and the number of clients for each load of `check perf`.
+RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}
 SHARE_MIN: Final = 0.9  # `check perf` fails unless it exceeds this fraction of the target rate
 SLOWEST_SECONDS: Final = 0.5  # `check perf` fails if a put takes longer
 DEVIATION_SECONDS: Final = 0.1  # `check perf` fails if the standard deviation of the latencies is higher
@@ -57,7 +58,7 @@ class Outcome:
     """The result of one load test."""
 
     seconds: float = 0.0
-    latencies: list[float] = field(default_factory=list)  # in seconds, of successful puts
+    latencies: list[float] = field(default_factory=list)  # the seconds that each successful put took
     failures: dict[str, int] = field(default_factory=dict)  # the number of failed puts, by error message
 
     @property

@@ -162,7 +162,7 @@ async def elect(
     kvctl elect scheduler --listen
     """
     has_proposal = proposal is not None
-    if listen == has_proposal:  # both or neither
+    if listen == has_proposal:  # both were given, or neither was
         raise usage("elect: give either a proposal or --listen")
     if proposal is None:
         await observe(session, os.fsencode(name))

@@ -95,7 +95,7 @@ def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
     version = zone = lag = reaches = ""
     if not peer.is_reachable:
         reaches = "does not answer"
-    elif not peer.version:  # an older release reports none of these
+    elif not peer.version:  # an older release does not report its version, zone, lag or links
         version = "older"
     else:
         version = escaped(peer.version)
@@ -103,7 +103,8 @@ def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
         lag = str(peer.lag)
         reaches = _links_text(peer, names)
     id_ = peer.member.id
-    notes = [note for note in (peer.unfit, peer.next) if note]  # its health problem, and the autopilot's next step
+    # `unfit` describes the member's health problem, and `next` is the autopilot's next step for the member.
+    notes = [note for note in (peer.unfit, peer.next) if note]
     return f"{id_:x}", names[id_], _role(peer), version, zone, lag, reaches, escaped("; ".join(notes))
 
 
@@ -131,7 +132,8 @@ def _links_text(peer: Peer, names: dict[int, str]) -> str:
 def _short_duration(seconds: float) -> str:
     """Format a duration briefly: 12s, 5m, 3h, 2d."""
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
-        if seconds >= 2 * size:  # "90s" says more than "1m"
+        # A unit is used only for two or more of it, because "90s" is more precise than "1m".
+        if seconds >= 2 * size:
             return f"{seconds // size:.0f}{unit}"
     return f"{int(seconds)}s"
 

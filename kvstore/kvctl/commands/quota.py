@@ -91,7 +91,8 @@ async def quota_set(
 
 
 async def warn_without_authentication(session: Session, what: str) -> None:
-    with suppress(ClientError):  # the command has succeeded
+    # The command has already succeeded, so an error in this extra request must not make it fail.
+    with suppress(ClientError):
         if not (await session.client.auth.status()).enabled:
             say(f"note: {what} apply only after `kvctl auth enable`")
 
@@ -185,7 +186,8 @@ def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, st
     sizes = _usage_text(quota.used_bytes, quota.max_bytes, size)
     if quota.backlog_bytes:
         sizes += f", backlog {_usage_text(quota.backlog_bytes, quota.max_bytes, size)}"
-    # For a quota without this limit, scripts get the line that earlier releases print.
+    # If finished tasks have no limit, their size is shown only to people, so that scripts still get the line that
+    # earlier releases print.
     if quota.max_finished_bytes or (is_for_people and quota.finished_bytes):
         sizes += f", finished tasks {_usage_text(quota.finished_bytes, quota.max_finished_bytes, size)}"
     return quote(quota.prefix), sizes, keys

@@ -119,7 +119,10 @@ def _backlog_text(subscription: "SubscriptionInfo") -> str:
 
 
 def _has_unknown_keys(subscription: "SubscriptionInfo") -> bool:
-    """The keys are unknown if only older clients have consumed the subscription, or if the user may not read them."""
+    """Return whether the member did not report which keys the subscription consumes.
+
+    That happens if only older clients have consumed the subscription, or if the user may not read its keys.
+    """
     return subscription.is_ordered and not subscription.key
 
 
@@ -216,8 +219,8 @@ async def subscription_dead_letters(
     """
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
-    # With `if_state`, a message is dismissed only if it is still a dead letter. It is "" if the cluster's feature level
-    # is too low for such a condition, and the message's task is then cancelled instead.
+    # With `if_state`, a message is dismissed only if it is still a dead letter. If the cluster's feature level is too
+    # low for such a condition, `if_state` is "", and the message's task is cancelled instead.
     if_state = await dead_letter_condition(session.client) if discard else ""
     skipped: Counter[str] = Counter()  # the number of refused retries, by reason
     async for letter in session.client.dead_letters(name, *(ids or ())):

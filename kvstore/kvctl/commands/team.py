@@ -24,7 +24,7 @@ _NAME: Final = re.compile(r"[\w-]{1,64}", re.ASCII)  # with a dot or a slash, on
 
 
 class _Limits(NamedTuple):
-    """The limits of a prefix. None keeps the current one."""
+    """The limits of a prefix. A limit that is None stays unchanged."""
 
     max_bytes: int | None = None
     max_keys: int | None = None
@@ -104,7 +104,10 @@ async def team_set(
 
 
 def _prefixes(team: str) -> list[bytes]:
-    """Return the team's key prefixes. Permissions and quotas for queues and the like apply to reserved prefixes."""
+    """Return the key prefixes that belong to the team.
+
+    Queues, topics, subscriptions and streams get their permissions and quotas through reserved key prefixes.
+    """
     keys = f"{team}/".encode()
     names = f"{team}.".encode()
     return [keys, QUEUE_KEYS + names, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
@@ -145,7 +148,7 @@ async def _limit_prefixes(
 async def _finished_limit(session: Session, requested: _Limits, before: _Limits) -> int | None:
     """Return the new limit on the size of finished tasks, or None to keep the current one.
 
-    Unless it is given, this limit follows --max-bytes for as long as the two are equal.
+    Without --max-finished-bytes, the limit gets the value of --max-bytes, provided that the two were equal before.
     """
     if requested.max_finished_bytes is not None:
         return requested.max_finished_bytes

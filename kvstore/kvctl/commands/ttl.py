@@ -32,7 +32,7 @@ def parse_ttl(text: str | None, origin: str) -> float | None:
 def new_ttl(text: str | None, persist: bool) -> float | None:
     """Return the TTL that the arguments of `expire` specify, or None for --persist."""
     has_duration = text is not None
-    if persist == has_duration:  # both or neither
+    if persist == has_duration:  # both were given, or neither was
         raise usage("expire: give either a duration or --persist")
     return parse_ttl(text, "expire")
 

@@ -25,7 +25,7 @@ def dump_format(document: Node) -> Format | None:
         return Format.ETCD
 
     if isinstance(document.value, list) and document.value:
-        fields = fields_of(document.value[0])  # the first item stands for the whole list
+        fields = fields_of(document.value[0])  # the format of a list is judged by its first item
     if not is_entry(fields):
         return None
     # Only Consul writes "flags". An entry with "key_utf8", a key in plain text, was written by hand.

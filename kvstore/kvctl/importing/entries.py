@@ -104,7 +104,7 @@ def _warn_of_losses(fields: Fields, location: str, options: Reading) -> None:
 
 
 def _format_advice(fields: Fields) -> str:
-    """Return the end of a message, if the entry may be an ordinary document with the fields "key" and "value"."""
+    """Return advice to append to a message if the entry may be an ordinary JSON document, or else an empty string."""
     is_from_a_store = _has_revisions(fields) or "flags" in fields
     has_key_and_value = "key" in fields and "value" in fields
     if is_from_a_store or not has_key_and_value:
@@ -119,14 +119,18 @@ def _parse_deadline(fields: Fields) -> float | None:
     with suppress(ValueError):
         moment = datetime.fromisoformat(str(fields["expires_at"].value))
         if moment.tzinfo:
-            ttl = max(moment.timestamp() - time.time(), 1)  # a time in the past is valid too
+            # A time in the past is valid too, so it is checked as if it were a TTL of one second.
+            ttl = max(moment.timestamp() - time.time(), 1)
             duration_ms("ttl", ttl)  # raises if the TTL is too long
             return moment.timestamp()
     raise ValueError('"expires_at" must be a time such as 2030-01-31T18:00:00Z, at most 100 years from now')
 
 
 def is_set(fields: Fields, name: str) -> bool:
-    """Return whether the field exists and is not null, empty, 0 or false. The parser keeps the last two as text."""
+    """Return whether the field exists and is not null, empty, 0 or false.
+
+    The parser keeps numbers and booleans as text, so they are compared with "0" and "false".
+    """
     return name in fields and fields[name].value not in (None, "", "0", "false")
 
 

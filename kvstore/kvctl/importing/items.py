@@ -119,7 +119,7 @@ class StagedRecords:
 
 
 def _fingerprint(key: bytes, value: bytes, deadline: float | None) -> int:
-    """Return one hash of the deadline, the key and the value. Each step is the seed of the next."""
+    """Return one hash of the deadline, the key and the value. They are chained through the hash's seed."""
     expiry_second = max(int(deadline or 0), 0)
     key_hash = xxhash.xxh3_64_intdigest(key, seed=expiry_second)
     return xxhash.xxh3_64_intdigest(value, seed=key_hash)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 PAGE_KEYS: Final = 10_000
 BACKOFF_SECONDS_MAX: Final = 2.0
-TTL_SECONDS_MIN: Final = 0.001  # for a key whose deadline passes during the import
+TTL_SECONDS_MIN: Final = 0.001  # the TTL of a key whose deadline passes during the import
 
 R = TypeVar("R")
 
@@ -96,7 +96,7 @@ class Import:
             self._acknowledge(item, revision)
 
     def _is_still_stored(self, item: Item, entry: JournalEntry) -> bool:
-        """Return whether the item is as an earlier run has put it, and the cluster still has its key."""
+        """Return whether the item is unchanged since an earlier run put it, and the cluster still has its key."""
         is_unchanged = entry.size == item.size and entry.fingerprint == item.fingerprint
         return is_unchanged and self.mod_revisions.get(item.key, 0) >= entry.revision
 

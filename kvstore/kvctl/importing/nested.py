@@ -40,7 +40,9 @@ class _ConflictDetector:
     alternatives, like Spring's profiles. A list counts as one value, so `[a]` and `[a, b]` conflict too.
     """
 
-    _ANY_MAPPING = object()  # the content of every mapping, since only the children of two mappings can conflict
+    # This marker is recorded as the content of every mapping, so that two mappings at the same path never conflict.
+    # Only their children can.
+    _ANY_MAPPING = object()
 
     def __init__(self, options: Reading) -> None:
         self._options = options

@@ -16,7 +16,7 @@ from kvstore.kvctl.importing.text import lines_from_start, read_whole
 from kvstore.kvctl.importing.trees import Node, json_text, parse_json, parse_toml
 from kvstore.kvctl.importing.yaml_trees import parse_yaml
 
-# A time with more than microseconds: 07:32:00.123456789.
+# A time that is more precise than a microsecond, such as 07:32:00.123456789.
 _NANOSECONDS: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{6,}[1-9]")
 # `---`, or a line such as `name:` or `name: |` that is followed by an indented line or a list item.
 _YAML_BLOCK: Final = re.compile(r"^---|: *[|>]?-?\n[ -]", re.MULTILINE)
@@ -50,7 +50,8 @@ def read(file: IO[str], source: Path, options: Reading) -> Records:
                 yield from _read_json(read_whole(file), is_detected, options)
     except RecursionError:
         raise Unreadable("the document is nested too deeply") from None
-    _refuse_unused_options(options)  # only now, because reading JSON may refine the format
+    # The options are checked last, because reading JSON may change `options.format` to the format of a dump.
+    _refuse_unused_options(options)
 
 
 def _read_env(content: str, other_formats: list[Format], options: Reading) -> Records:
@@ -70,7 +71,7 @@ def _read_yaml(content: str, other_formats: list[Format], options: Reading) -> R
         options.warn("a colon before a no-break space (U+00A0) does not end a key", f"line {line}")
 
     records = read_nested(parse_yaml(content), options)
-    if _YAML_BLOCK.search(content):  # no other format has blocks
+    if _YAML_BLOCK.search(content):  # only YAML has such blocks, so the format is certain
         return records
     return with_dialect_warnings(records, content, other_formats, options)
 
@@ -88,7 +89,10 @@ def _read_toml(content: str, options: Reading) -> Records:
 
 
 def _read_json(content: str, is_detected: bool, options: Reading) -> Records:
-    """Read a nested document or a dump. A detected `options.format` is refined to the kind of dump."""
+    """Read a nested document or a dump.
+
+    If the format was detected and the JSON turns out to be a dump, `options.format` is set to that dump's format.
+    """
     documents = _json_documents(content)
     if is_detected and documents:
         options.format = dump_format(documents[0]) or Format.JSON

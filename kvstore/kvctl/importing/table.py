@@ -33,8 +33,9 @@ class Layout:
 
 
 def find_layout(file: IO[str], options: Reading) -> Layout | None:
-    """Return None if the file has no header with a key and a value column. Raises Unreadable."""
-    csv.field_size_limit(CHARACTERS_MAX)  # for the whole process; the default would reject large values
+    """Return the file's layout, or None if it has no header with a key and a value column. Raises Unreadable."""
+    # The default limit would reject large values. The new limit applies to the whole process.
+    csv.field_size_limit(CHARACTERS_MAX)
     top_lines = list(islice(lines_from_start(file), TOP_LINES))
     delimiters = _DELIMITERS
     skipped_lines = 0
@@ -132,7 +133,7 @@ def read_table(file: IO[str], options: Reading) -> Records:
 
 
 def _warn_of_losses(layout: Layout, top_lines: list[str], options: Reading) -> None:
-    """Warn of other columns, and of text above the header, which is the last line of `top_lines`."""
+    """Warn that extra columns and text above the header are not imported. `top_lines` ends with the header."""
     stored = (layout.key_index, layout.value_index)
     others = [name for index, name in enumerate(layout.header) if name and index not in stored]
     if others:

@@ -29,7 +29,7 @@ class Mapping:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    line: int  # from 1, or _NO_LINE
+    line: int  # the line number, counted from 1, or _NO_LINE if it is unknown
     value: "str | bytes | list[Node] | Mapping | None"
     is_literal: bool = False  # a JSON number, boolean or null
 
@@ -122,7 +122,7 @@ def _from_toml(value: Any) -> Node:
             return Node(_NO_LINE, Mapping([(name, _from_toml(child)) for name, child in value.items()]))
         case list():
             return Node(_NO_LINE, [_from_toml(child) for child in value])
-        case Node():  # from `_float_node`
+        case Node():  # a float, which `_float_node` has already converted
             return value
         case bool():
             return Node(_NO_LINE, str(value).lower())

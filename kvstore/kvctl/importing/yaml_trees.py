@@ -41,7 +41,9 @@ def parse_yaml(text: str) -> list[Node]:
         cause = "the number in an escape sequence or a directive is too large"
         raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
 
-    own_size_allowance = _NODE_BYTES * len(text)  # for the file's own nodes, at one node for each character
+    # Only what aliases add should count against EXPANSION_MAX. So the nodes that are written in the file get an
+    # allowance of their own, which assumes one node for each character.
+    own_size_allowance = _NODE_BYTES * len(text)
     expander = _Expander(bytes_max=own_size_allowance + EXPANSION_MAX)
     return [expander.expand(document) for document in documents]
 

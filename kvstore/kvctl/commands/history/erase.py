@@ -203,7 +203,10 @@ def report_outcome(
     finished_message: str = _FINISHED_MESSAGE,
     copies_note: str = _COPIES_NOTE,
 ) -> None:
-    """Print that all members have finished, and where copies may remain, or raise Failure."""
+    """Print that all members have finished erasure `number`, and where copies of the values may remain.
+
+    Raises Failure if a member has not finished.
+    """
     if pending := status.pending(number):
         flush()
         raise Failure(

@@ -33,7 +33,8 @@ from kvstore.kvctl.session import Session
 
 TITLES: Final = ("revision", "time", "type", "key", "value", "user", "member", "request_id", "version", "lease")
 GROUP_ROWS: Final = 10_000  # rows per Parquet row group; a whole group is buffered in memory
-_FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")  # starts a formula: - = + @, also in full width
+# A spreadsheet treats a cell as a formula if it starts with -, =, + or @, or with their full-width forms.
+_FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")  # such as -1.5, which is not a formula
 
 Writer = Iterator[Callable[[Change], object]]  # a context manager that yields a function to write one change
@@ -102,8 +103,8 @@ def csv_rows(out: IO[bytes]) -> Writer:
         nonlocal altered
         values = _column_values(change)
         cells = [cell(value) for value in values]
-        for value, written in zip(values, cells, strict=True):
-            is_unchanged = value in (written, str(written).encode())  # a value may be bytes
+        for value, cell_value in zip(values, cells, strict=True):
+            is_unchanged = value in (cell_value, str(cell_value).encode())  # a value may be bytes
             if not is_unchanged:
                 altered += 1
         writer.writerow(cells)

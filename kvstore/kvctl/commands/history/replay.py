@@ -121,14 +121,16 @@ async def _compare_members(session: Session, last_revision: int) -> int:
     while window_start <= last_revision:
         window_end = min(window_start + window_size - 1, last_revision)
         if window_size > _WINDOW_REVISIONS:
-            # An enlarged window must not cover too many of the changes that follow the skipped revisions.
+            # An enlarged window could reach far beyond the skipped revisions, and cover too many changes for one
+            # request. So it ends at most one normal window after the next change.
             next_revision = await _next_changed_revision(session, max(window_start, all_keys_retained_from))
             if next_revision is not None:
                 window_end = min(window_end, next_revision + _WINDOW_REVISIONS)
 
         digests = await _digests(session, urls, window_start, window_end)
         if _differ(digests):
-            window_end = await _bisect(session, urls, window_start, window_end, digests)  # normally raises
+            # `_bisect` raises Failure, unless the difference has disappeared in the meantime.
+            window_end = await _bisect(session, urls, window_start, window_end, digests)
 
         was_empty = set(digests) == {_EMPTY_DIGEST}
         window_size = 2 * window_size if was_empty else _WINDOW_REVISIONS

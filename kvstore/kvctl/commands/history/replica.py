@@ -92,7 +92,7 @@ class _StartRevisions(NamedTuple):
 
 
 async def _find_start_revisions(client: "Client", target_revision: int) -> _StartRevisions | None:
-    """Return None if the rebuild can start from the empty store."""
+    """Return the revisions at which to copy the keys, or None if the rebuild can start from the empty store."""
     try:
         retention = await client.history_retention()
     except Unimplemented:  # an older member, which never prunes history
@@ -111,9 +111,11 @@ async def _find_start_revisions(client: "Client", target_revision: int) -> _Star
 
 @final
 class Replica:
+    """A copy of the store's keys in an SQLite database, which is built by replaying changes."""
+
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self.change_count = 0  # of the replayed changes
+        self.change_count = 0  # the number of changes that have been replayed
         self.has_erased = False  # whether a value was empty because it had been erased
 
     async def rebuild(self, client: "Client", revision: int) -> None:
@@ -131,14 +133,16 @@ class Replica:
 
         if starts.ordinary_keys < revision:
             changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
-            # The client warns of pruned messages, but the copy of the topics has made them unnecessary.
+            # The client warns that some messages were pruned. They are not needed, because the keys of topics were
+            # copied at a later revision.
             with warnings.catch_warnings(action="ignore", category=UserWarning):
                 uncopied = (change async for change in changes if change.revision > starts.of_key(change.event.kv.key))
                 await self.replay(uncopied)
 
     async def _copy_keys(self, client: "Client", prefix: bytes, revision: int, starts: _StartRevisions) -> None:
         """Insert the keys under the prefix as they were at `revision`, if that is their start revision."""
-        # The client warns if topics are incomplete at this revision. They are then copied at their own, later one.
+        # The client warns if topics are incomplete at this revision. That is harmless, because their keys are then
+        # skipped here and copied at `starts.topic_keys`.
         with warnings.catch_warnings(action="ignore", category=UserWarning):
             kvs = await client.state_at(prefix, prefix=True, revision=revision)
         async for kv in kvs:

@@ -63,7 +63,8 @@ async def history_restore(
     raw_prefix = os.fsencode(prefix)
     client = session.client
     past = at_arguments(at)  # parse it only once, since the meaning of "2h ago" changes
-    # `past` is {"revision": ...} or {"time": ...}. One diff starts at that point, and another ends there.
+    # `past` is {"revision": ...} or {"time": ...}. The plan needs a diff that starts at that point, and the comparison
+    # of TTLs needs a diff that ends there.
     from_past = {f"from_{unit}": value for unit, value in past.items()}
     to_past = {f"to_{unit}": value for unit, value in past.items()}
 
@@ -156,7 +157,7 @@ async def _report_ttl_differences(client: "Client", prefix: bytes, past: dict[st
 
 
 async def _read_ttls(client: "Client", prefix: bytes, to: dict[str, Any]) -> dict[tuple[bytes, int], float]:
-    """Return the known TTLs at a point, by each key and the hash of its value."""
+    """Return the known TTLs at the point `to`, as a mapping from (key, hash of the value) to seconds."""
     # A diff against the empty store lists every key with its TTL.
     diff = await client.diff(prefix, prefix=True, from_revision=EMPTY_STORE_REVISION, **to, limit=KEYS_MAX)
     ttls = {}

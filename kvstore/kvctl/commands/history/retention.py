@@ -101,7 +101,8 @@ def _seconds(duration: timedelta | None) -> int | None:
 
 
 def _write_retention(session: Session, retention: "HistoryRetention") -> None:
-    write(f"{session.name}: {_policy_text(retention)}")  # the user typed either `retention` or `budget`
+    # The line begins with the name by which the user called this subcommand: `retention`, or its alias `budget`.
+    write(f"{session.name}: {_policy_text(retention)}")
     for key, age in retention.prefixes.items():
         write(f"  keys that begin with {quote(key)}: {_age_text(age)}")
     first = revision_text(retention.first_revision, retention.first_time_ns)

@@ -23,7 +23,8 @@ TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
 OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
 Workflow = Annotated[bool, typer.Option("--workflow", help="The function is a workflow, and the task is a run of it.")]
 
-# The filters are lists so that a repeated one can be refused. Otherwise the last one would win.
+# The filter options are lists, so that `parse_filters` can refuse an option that is given twice. Otherwise typer would
+# silently use the last value.
 Queue = Annotated[list[str] | None, typer.Option(metavar="NAME", help="Only tasks of this queue.")]
 State = Annotated[
     list[str] | None,

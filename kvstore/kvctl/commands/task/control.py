@@ -150,7 +150,7 @@ def _parse_step(text: str) -> int | str | None:
 async def _has_compensated(session: Session, id_: str) -> bool:
     try:
         task = await session.client.tasks.get(id_)
-    except PermissionDenied:  # retrying needs no permission to read
+    except PermissionDenied:  # a user may be allowed to retry a task without being allowed to read it
         return False
     return task.has_compensated
 
@@ -185,7 +185,8 @@ async def task_dismiss(
     _check_selection("dismiss", id_, queue, select_all)
     if select_all:
         dead_letters = await _list_dead_letters(session, queue)
-        if_state = await dead_letter_condition(session.client)  # spares a task that was retried since the listing
+        # This condition keeps a task from being dismissed if it has been retried since it was listed.
+        if_state = await dead_letter_condition(session.client)
         dismiss = partial(session.client.tasks.dismiss, exact=True, if_state=if_state)
         count = await _apply_to_all(dismiss, dead_letters.ids)
     else:
@@ -215,7 +216,8 @@ async def _apply_to_all(action: Callable[[str], Awaitable[None]], ids: list[str]
     async def apply(id_: str) -> None:
         try:
             await action(id_)
-        except UpgradeRequired:  # a kind of PreconditionFailed that concerns all tasks
+        except UpgradeRequired:
+            # This subclass of PreconditionFailed would be raised for every task, so it fails the whole command.
             raise
         except (NotFound, PreconditionFailed) as error:
             skipped[error.message] += 1

@@ -1,4 +1,4 @@
-"""`kvctl task delete`. What --erase does after the deletion is in erasure.py."""
+"""`kvctl task delete`. With --erase, erasure.py then removes the deleted tasks from the members' files."""
 
 import sys
 from collections.abc import Collection
@@ -89,7 +89,7 @@ async def task_delete(
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
     selects_by_filter = bool(filters) or select_all
-    if bool(ids) == selects_by_filter:  # both or neither
+    if bool(ids) == selects_by_filter:  # both were given, or neither was
         raise usage("task delete: give either IDs, or filters or --all")
     if "" in (*ids, *filters.values()):
         raise usage("task delete: an ID or a filter is empty")
@@ -150,9 +150,11 @@ async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Del
         if id_ in deleted:  # it was a descendant of an earlier task
             continue
         try:
-            # With `partly`, a task that must stay for a descendant or its group is reported in `reasons`.
+            # A descendant, or another task of the same group, may prevent the deletion. With `partly`, the client then
+            # returns the reason in `result.reasons` instead of raising an error.
             result = await session.client.tasks.delete(id_, dry_run=dry_run, partly=True)
-        except UpgradeRequired:  # a kind of PreconditionFailed that concerns all tasks
+        except UpgradeRequired:
+            # This subclass of PreconditionFailed would be raised for every task, so it fails the whole command.
             raise
         except (NotFound, PreconditionFailed) as error:
             reasons[id_] = error.message
@@ -161,7 +163,7 @@ async def _delete_by_id(session: Session, ids: list[str], dry_run: bool) -> "Del
         reasons |= result.reasons
         parents |= result.parents
 
-    # A task that was refused by itself may have been deleted along with a later one.
+    # A task whose own deletion was refused may have been deleted together with a task that comes later in `ids`.
     refused = {id_: reason for id_, reason in reasons.items() if id_ not in deleted}
     return Deleted(tuple(deleted), refused, parents)
 
@@ -191,7 +193,8 @@ async def _erase_and_report(session: Session, result: "Deleted", wait_seconds: f
     say(f"Deleted {counted(result.deleted, 'task')}.")
     for parent in sorted(result.parents - set(result.ids)):
         with advise_on_failure(ERASE_ALL_COMMANDS), suppress(NotFound):
-            await session.client.tasks.get(parent)  # a probe: NotFound skips the warning
+            # If the parent no longer exists, this request raises NotFound, which skips the warning.
+            await session.client.tasks.get(parent)
             say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
 
     erasure_number = await erase_deleted_tasks(session.client, result.ids)

@@ -57,7 +57,8 @@ async def task_list(
 
     kvctl task list --order newest --limit 0 -w json
     """
-    # `parse_filters` refuses a repeated flag. Existing scripts repeat these two, so only their last value is passed on.
+    # `parse_filters` refuses an option that is given twice. Existing scripts repeat --queue and --state, so only the
+    # last value of each is passed on.
     if queue:
         queue = [queue[-1]]
     if state:
@@ -66,7 +67,8 @@ async def task_list(
         "task list", workflows, queue=queue, state=state, name=name, parent=parent, since=since, until=until, text=text
     )
     other_filters = filters.keys() - {"queue", "state"}
-    needs_index = bool(other_filters) or state == ["suspended"]  # without the index, such runs count as delayed
+    # Only the index can tell suspended workflow runs from delayed tasks.
+    needs_index = bool(other_filters) or state == ["suspended"]
     if needs_index:
         if order is Order.ID:
             raise usage("task list: --order id works only with --queue and with a --state other than suspended")
@@ -75,7 +77,7 @@ async def task_list(
     if order is None:
         order = await _choose_order(session, filters)
 
-    # One task beyond the limit shows whether there are more.
+    # Fetch one task more than the limit, to find out whether the list is complete.
     fetch_limit = NO_LIMIT if limit == NO_LIMIT else limit + 1
     tasks = session.client.tasks.find_all(newest_first=order is Order.NEWEST, limit=fetch_limit, **filters)
     await _print_tasks(session, tasks, limit)
@@ -88,7 +90,7 @@ async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit
     partial_matches = 0
     has_more = False
     async for task in tasks:
-        if limit != NO_LIMIT and count == limit:  # this is the extra task, and the last one
+        if limit != NO_LIMIT and count == limit:  # the caller has fetched one task beyond the limit
             has_more = True
             continue
         count += 1
@@ -109,7 +111,10 @@ async def _print_tasks(session: Session, tasks: AsyncIterator["TaskInfo"], limit
 
 
 async def _choose_order(session: Session, filters: "TaskFilters") -> Order:
-    """Choose the order if --order is omitted. People get the newest first, or a note on why that is not possible."""
+    """Choose the order if --order is omitted: newest first for a terminal or a table, and by ID for scripts.
+
+    If the cluster cannot list the newest tasks first, print the reason and sort by ID.
+    """
     # A newest-first list would omit a subscription's messages.
     is_subscription = filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE)
     if is_subscription or not session.is_for_people:

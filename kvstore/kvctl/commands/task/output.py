@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import JournalEntry, QueueInfo, ScheduleInfo, SubscriptionInfo, TaskInfo
 
 TASK_TITLES: Final = ("ID", "CALL", "STATE", "QUEUE", "ATTEMPT", "STARTED", "DURATION", "DETAILS")
-CALL_LENGTH: Final = 60  # a list shortens longer calls
+CALL_LENGTH: Final = 60  # in a list of tasks, a call is truncated to this many characters
 # `-w fields` prints these only if they are set.
 _OPTIONAL_FIELDS: Final = (
     "is_workflow",
@@ -91,7 +91,8 @@ def call(task: "TaskInfo") -> str:
             words = [repr(value) for value in positional]
             words += [f"{name}={value!r}" for name, value in named.items()]
             return f"{task.name}({', '.join(words)})"
-    return f"{task.name} {task.payload.decode(errors='surrogateescape')}".strip()  # a message's payload is its key
+    # Show any other payload as raw text. For example, the payload of a subscription's task is the key of its message.
+    return f"{task.name} {task.payload.decode(errors='surrogateescape')}".strip()
 
 
 def duration(task: "TaskInfo") -> str:
@@ -177,5 +178,5 @@ def _write_field(name: str, value: object) -> None:
     if isinstance(value, dict):
         value = json.dumps(value)
     if isinstance(value, str):
-        value = value.encode()  # so that it is quoted
+        value = value.encode()  # `write_fields` quotes only bytes
     write_fields(**{title: value})

@@ -94,7 +94,8 @@ async def task_schedule(
             cron=cron,
             every=seconds(every, "--every") if every else 0,
             time_zone=time_zone,
-            paused=paused if changes_pause else None,  # with None, the client warns if this ends a pause
+            # Without --pause or --resume, pass None. The client then warns if it resumes a paused schedule.
+            paused=paused if changes_pause else None,
             may_overlap=overlap,
         )
     elif changes_pause:

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import JournalEntry, TaskInfo
 
 TIMELINE_TITLES: Final = ("ENTRY", "TIME", "KIND", "NAME", "DURATION", "DETAILS")
-DETAIL_LENGTH: Final = 200  # a timeline shortens longer results and errors
-CHILDREN_MAX: Final = 20  # `task show` prints only the newest
+DETAIL_LENGTH: Final = 200  # in the timeline, results and errors are truncated to this many characters
+CHILDREN_MAX: Final = 20  # `task show` prints at most this many of a run's children, newest first
 
 
 async def task_show(session: Session, id_: arguments.TaskId) -> None:
@@ -34,7 +34,8 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
     try:
         task = await session.client.tasks.get(id_, exact=False)
     except PreconditionFailed as error:
-        # Several queues have this ID. A script may have it from `task submit`, so show the task that matches exactly.
+        # Several queues have a task with this ID. A script may have got the ID from `task submit` and expect it to
+        # work, so show the task whose ID matches exactly instead of failing.
         task = await session.client.tasks.get(id_)
         say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
     journal = await session.client.tasks.journal(id_) if task.is_workflow else []
@@ -90,7 +91,7 @@ def _entry_details(entry: "JournalEntry", is_for_people: bool) -> str:
     state = state_word(entry.state) if is_for_people else entry.state
     outcome = output.last_line(entry.error) or _decode(entry.data)
     parts = [state, output.shortened(outcome, DETAIL_LENGTH)]
-    if entry.wait is not None:  # in seconds
+    if entry.wait is not None:  # `wait` is a duration in seconds
         due_ms = entry.time_ms + round(1000 * entry.wait)
         parts.append(f"until {_time_text(due_ms, is_for_people)}")
     if entry.user:
@@ -112,7 +113,7 @@ def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
     progress_title = "Waits for" if is_waiting_run else "Progress"
     fields = {
         "ID": task.id,
-        "Call": "",  # reserves the position; filled in below
+        "Call": "",  # listed here to fix the order of the fields; the value is set below
         "Queue": task.queue,
         "Priority": str(task.priority),
         "Name": task.name,

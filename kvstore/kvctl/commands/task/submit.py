@@ -118,7 +118,8 @@ async def task_submit(
 
     submitted = await session.client.tasks.submit([task])
     stored_id = submitted.ids[0]  # for a duplicate, the ID of the existing task
-    # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
+    # If the client had to send the request again, the cluster may have stored the task the first time, and now reports
+    # a duplicate. That is not shown to the user if the task's ID was generated.
     may_be_own_retry = submitted.repeated and not id_
     duplicate = bool(submitted.duplicates) and not may_be_own_retry
     if duplicate:

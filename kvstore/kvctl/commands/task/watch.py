@@ -110,5 +110,5 @@ def share(progress: str) -> tuple[float, float | None]:
     match = _PROGRESS_NUMBERS.search(progress)
     if match is None:
         return 0, None
-    completed, total = match.groups(default="100")  # a percentage has no total
+    completed, total = match.groups(default="100")  # the total of a percentage is 100
     return float(completed), float(total) or None  # a total of 0 counts as unknown
