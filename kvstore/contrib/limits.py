@@ -69,7 +69,7 @@ class _Counter:
 class _MovingWindow:
     hits: Sequence[KeyValue]  # the oldest first
     total: int = 0  # the amount of all hits, including those that have expired
-    create_revision: int = 0  # of the total's key
+    create_revision: int = 0  # the revision at which the key of the total was created
 
     @property
     def used(self) -> int:
@@ -209,7 +209,7 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
         """Return the previous and the current counter."""
         counters = await self._counters(self._key(key, "sliding0"), self._key(key, "sliding1"))
         shorter, longer = sorted(counters, key=lambda counter: counter.ttl)
-        if longer.ttl > expiry:  # it is in its first period, and so is the current counter
+        if longer.ttl > expiry:  # this counter is in its first period, so it is the current one
             return shorter, longer
         return longer, shorter  # the current period has had no hit yet
 

@@ -39,7 +39,8 @@ _VOLATILE_FIELDS: Final = ("timestamp", "duration", "run_id", "conversation_id",
 
 # For each workflow run: the keys of its agent runs, by Pydantic AI's `run_id`.
 _agent_run_keys: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()
-_step_context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")  # of the step being called
+# The context of the agent run whose step is being called.
+_step_context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")
 
 
 class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
@@ -93,8 +94,9 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
 
     async def for_run(self, ctx: RunContext[AgentDepsT]) -> Self:
         if self.in_durable_context:
-            # The first step would be too late. By then, a tool may have changed the dependencies, which are a part of
-            # the key, and threads may have reordered agent runs with equal inputs, whose keys depend on their order.
+            # Assign the key now, and not at the first step. By then, a tool may have changed the dependencies, which
+            # are a part of the key. Threads may also have reordered agent runs with equal inputs, whose keys depend on
+            # their order.
             _assign_agent_run_key(ctx)
         return self
 

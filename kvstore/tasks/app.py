@@ -46,7 +46,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 H = TypeVar("H", bound=Hook)
 
-GROUP_TASKS: Final = PART_TASKS  # tasks of a group per request
+GROUP_TASKS: Final = PART_TASKS  # the maximum number of a group's tasks in one request
 
 
 class ClientOptions(TypedDict, total=False):
@@ -288,10 +288,10 @@ class App:
         """
         tasks = take_argument("tasks", tasks, kwargs)
         function = take_function(function, kwargs)
-        last = function.task(*args, **kwargs)
-        members = enroll(tasks, last)
-        id_, duplicate = await self.client.tasks._submit_group(members, last, GROUP_TASKS, timeout=None)
-        handle = self._handle(id_, last, function)
+        final_task = function.task(*args, **kwargs)
+        members = enroll(tasks, final_task)
+        id_, duplicate = await self.client.tasks._submit_group(members, final_task, GROUP_TASKS, timeout=None)
+        handle = self._handle(id_, final_task, function)
         handle.duplicate = duplicate
         return handle
 

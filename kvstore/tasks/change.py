@@ -225,7 +225,7 @@ class Change:
         return [operation for operation in between if isinstance(operation, ExpireRequest)]
 
     def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
-        """Account for an addition, or raise RequestTooLarge. A limit of 0 is unknown, and is not checked."""
+        """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
         operation_count = len(self.operations) + operations
         condition_count = len(self.compares) + len(self._reads) + compares
         if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
@@ -378,7 +378,7 @@ class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
     _task = Task()  # the source of `headers`, which are decoded only on demand
-    _journal: TaskJournalResponse | None = None  # of a workflow run, if it has come with the assignment
+    _journal: TaskJournalResponse | None = None  # a workflow run's journal, if it came with the assignment
     _time_limit: TimeLimit | None = None  # set if the task has a `run_timeout`, unless it runs on the worker's loop
 
     def __init__(

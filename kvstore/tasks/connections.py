@@ -73,7 +73,8 @@ class Connections:
         except RuntimeError:
             return Client(self._endpoints(), **self._options)
         borrow = getattr(loop, "borrow", None)
-        if borrow is not None:  # the loop of a workflow run has no sockets
+        if borrow is not None:
+            # A workflow run's event loop has no sockets, so it uses the client of the worker's loop through a proxy.
             return cast(Client, borrow(self._loop_client))
         return self._loop_client(loop)
 

@@ -66,7 +66,7 @@ class Hooks:
         self.outcome: list[Hook] = []
 
     def for_attempt(self) -> list[Hook]:
-        """Return the task hooks, after those for Sentry."""
+        """Return the hooks to run around an attempt: Sentry's if it is loaded, and then the app's task hooks."""
         if "sentry_sdk" not in sys.modules:
             return self.task
         return [*sentry_hooks(), *self.task]

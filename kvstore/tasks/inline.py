@@ -92,7 +92,7 @@ class InlineAttempt(Attempt):
 
     @contextmanager
     def _as_current(self, name: str) -> Iterator[None]:
-        """Make this attempt `current()` during the block, and afterwards warn of its doubtful conditions."""
+        """Make this attempt `current()` during the block. Then warn of conditions that are false or uncheckable."""
         self.name = name
         token = running.set(self)
         try:

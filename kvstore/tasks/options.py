@@ -41,8 +41,9 @@ class TaskOptions(TypedDict, total=False):
 _DURATION_OPTIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
 _NONZERO_OPTIONS: Final = ("backoff", "backoff_max", "keep")  # sent as 1 ms or more, since 0 selects the default
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
-# Matches "kvstore/id/" in "kvstore/id/0123456789abcdef/order-7", as the cluster names a task whose id another queue
-# uses. A program may derive a new id from that one, so this reserved prefix is removed. The queue's hash stays.
+# If another queue already uses the id "order-7", the cluster renames the task to "kvstore/id/QUEUE_HASH/order-7". A
+# program may derive a new id from that name, so the reserved prefix "kvstore/id/", which this pattern matches, is
+# removed instead of being rejected. The queue's hash stays in the id.
 _QUALIFIED_PREFIX: Final = re.compile(f"^{QUALIFIED_ID}(?=[0-9a-f]{{16}}/)")
 _RESERVED_PREFIXES: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 
@@ -121,7 +122,7 @@ def _headers(value: Any) -> list[TaskHeader]:
     if len(value) > HEADERS_MAX or size > HEADER_BYTES_MAX:
         limit = f"{HEADERS_MAX} headers with {HEADER_BYTES_MAX} bytes"
         raise InvalidOption(f"a task can have {limit}, but this one has {len(value)} with {size} bytes")
-    # They are sorted, so that equal headers make equal requests.
+    # The headers are sorted, so that equal headers make equal requests.
     return [TaskHeader(name=name, value=text) for name, text in sorted(value.items())]
 
 

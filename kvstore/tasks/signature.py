@@ -54,7 +54,9 @@ class Signature:
             self._declared = self._called  # the wrapper's parameters are the ones that the caller must supply
 
         self._numeric = [] if is_wrapped else self._numeric_parameters()  # a decorator may convert text to numbers
-        self._checked_shape: tuple[object, ...] = ()  # of the last call that fitted; checking a call is slow
+        # The number of positional arguments and the keywords of the last valid call. Checking a call is slow, so the
+        # check is skipped for a call of the same shape.
+        self._checked_shape: tuple[object, ...] = ()
 
     def _numeric_parameters(self) -> list[tuple[str, int]]:
         """Return the name and the position of each parameter for a number or a boolean. -1 means no position."""
@@ -102,7 +104,7 @@ class Signature:
     def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return the arguments of a call, with as many of them by position as possible."""
         if kwargs:
-            with suppress(TypeError):  # the call itself will report that
+            with suppress(TypeError):  # arguments that do not fit raise later, when the function is called
                 bound = self._declared.bind(*args, **kwargs)
                 return bound.args, bound.kwargs
         return args, kwargs
@@ -115,7 +117,7 @@ class Signature:
         if self._is_result_plain:
             return _dump(what, result)
         data = _dump(what, _converted(codec.encode, what, result, self._result))
-        self.decode_result(data)  # only as a check
+        self.decode_result(data)  # raises if the result cannot be decoded
         return data
 
     def decode_result(self, data: bytes) -> Any:

@@ -62,7 +62,7 @@ class Threads:
                     return
                 continue
             if call is None:
-                self._calls.put(None)  # for the next thread
+                self._calls.put(None)  # pass the request to exit on to the next thread
                 return
             report = call()
             if threading.get_ident() in self._retiring:

@@ -99,7 +99,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _store_result(
         self, task_id: str, result: R, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> R:
-        """Store a task's state, unless it has succeeded. The first state takes one request."""
+        """Store a task's state, unless a success is already stored. Storing the first state takes only one request."""
         key = self.get_key_for_task(task_id)
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": self._strip_prefix(key)}
         ttl = self._ttl(self.app.conf.result_failure_expires if state == states.FAILURE else None)

@@ -85,12 +85,14 @@ class Channel(StdChannel):  # type: ignore[misc]
         queue = queue or f"generated.{uuid4()}"
         if temporary := self.connection.temporary_queues.get(queue):
             return queue_declare_ok_t(queue, message_count=len(temporary.payloads), consumer_count=0)
-        if passive:  # only then are the messages counted, because a producer may not be allowed to read its queue
+        if passive:
+            # Only a passive declaration counts the messages, because a producer may not be allowed to read its queue.
             count = partial(queues.count, queue=self._options.task_queue(queue))
             return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
         if auto_delete or exclusive:
             self.connection.auto_delete_queues[queue] = AutoDeleteQueue(is_durable=durable)
-        elif arguments and arguments.keys() & {"x-expires", "x-message-ttl"}:  # it would grow until the store is full
+        elif arguments and arguments.keys() & {"x-expires", "x-message-ttl"}:
+            # Expiry is not supported. If it were silently ignored, the queue would grow until the store is full.
             raise OperationalError(
                 f"the durable queue {queue!r} and its messages cannot expire; remove its expires and message_ttl, "
                 "or turn off event_queue_durable and control_queue_durable"
@@ -232,7 +234,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         """Pass a message to its consumer, and return whether that was possible. Otherwise reject the message."""
         task = attempt.task
         consumer = self._task_consumers.get(task.queue)
-        if consumer is None:  # it was cancelled while the message was under way
+        if consumer is None:  # the consumer was cancelled while the message was in transit
             self.basic_reject(task.id, requeue=True)
             return False
         try:

@@ -1,4 +1,4 @@
-"""The state of an unfinished chord. Every write can be repeated, so a task that runs twice counts once.
+"""The state of an unfinished chord. Every write is idempotent, so a task that runs twice counts once.
 
 A chord is a group of tasks, its *header*, and a final task, its *body*. The header is complete when count equals size.
 
@@ -20,7 +20,7 @@ from kvstore.client.types import GetResult
 class Header:
     """The header of a chord whose tasks have all finished."""
 
-    parts: list[bytes]  # in the order in which they finished
+    parts: list[bytes]  # the tasks' outcomes, in the order in which the tasks finished
     shape: bytes | None
 
 
@@ -67,7 +67,7 @@ class Chord:
         records.sort(key=lambda stored: stored.mod_revision)
         values = {stored.key.decode().removeprefix(self.prefix): stored.value for stored in records}
         parts = [value for name, value in values.items() if name.startswith("parts/")]
-        # The counter is as old as the oldest part, and so it expires no later.
+        # The counter expires no later than the oldest part. So if the counter still exists, no part has expired.
         return Header(parts, values.get("shape")) if "count" in values else None
 
     async def delete(self, client: Client) -> None:

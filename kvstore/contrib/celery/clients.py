@@ -23,8 +23,8 @@ log = Logger(__name__)
 def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, waits_for_room: bool = False) -> R:
     """Run an idempotent call with the URL's client on the process's background loop, and return its result.
 
-    In a task, the call outlasts any outage. After an error, Celery would acknowledge the task's message although its
-    result or the next task of its chain is missing.
+    Inside a task, the call is retried through any outage. If it raised, Celery would acknowledge the task's message
+    although its result or the next task of its chain is missing.
 
     waits_for_room: in a task, also wait while the store is full or a quota is used up.
     """

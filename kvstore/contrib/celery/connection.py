@@ -17,7 +17,8 @@ from kvstore.contrib.celery.temporary import TemporaryQueue
 
 R = TypeVar("R")
 
-# Celery sends acknowledgements between the turns of its event loop, and the solo pool runs tasks within a turn.
+# The time after which deliveries yield to Celery's event loop. Celery sends acknowledgements only between iterations of
+# that loop, and its solo pool runs tasks inside a delivery.
 TURN_SECONDS: Final = 0.005
 
 
@@ -65,7 +66,8 @@ class Connection:
         queue = binding.queue
         if queue not in self.auto_delete_queues:
             return None
-        # A durable queue may be shared among workers, except that Kombu's `Broadcast` declares its own as durable too.
+        # A durable queue may be shared among workers, so it is a task queue. Fanout bindings are the exception, because
+        # Kombu's `Broadcast` declares its per-worker queues as durable too.
         is_durable = self.auto_delete_queues[queue].is_durable
         if is_durable and binding.exchange_type != "fanout":
             return None
@@ -88,7 +90,7 @@ class Connection:
 
     def _on_readable(self) -> None:
         start = time.monotonic()
-        while deliver := self.inbox.take(deadline=start):  # that has passed, so this never waits
+        while deliver := self.inbox.take(deadline=start):  # this deadline has passed, so `take` never waits
             deliver()
             if time.monotonic() - start > TURN_SECONDS:
                 return

@@ -27,7 +27,8 @@ from kvstore.contrib.celery.options import Options
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 TEMPORARY_QUEUES: Final = ""  # as a binding's queue, this stands for all temporary queues
-BROADCAST_TTL: Final = 60  # seconds; watches read the key's revisions, so this only removes unused routing keys
+# In seconds. Watches read a key's past revisions, so expiry loses no broadcast, and only removes unused routing keys.
+BROADCAST_TTL: Final = 60
 
 log = Logger(__name__)
 
@@ -49,7 +50,10 @@ class Binding:
 
     @property
     def takes_tasks(self) -> bool:
-        """Whether a task counts as routed. A monitor's temporary queue must not hide a wrong routing key."""
+        """Whether a task that matches this binding counts as routed.
+
+        Temporary queues count only on a fanout exchange, so that a monitor's queue cannot hide a wrong routing key.
+        """
         return self.queue != TEMPORARY_QUEUES or self.exchange_type == "fanout"
 
     @property

@@ -13,7 +13,8 @@ from kvstore.contrib.celery.options import Options
 from kvstore.pb.tasks_pb2 import Task
 
 PRIORITY_MAX: Final = 255
-# Celery retries a task by sending a new message, so the cluster retries only those of a worker that is gone.
+# The cluster's retry settings. Celery retries a task by sending a new message, so the cluster retries a message only
+# when its worker is lost.
 LOST_WORKERS_MAX: Final = 1000
 BACKOFF_MS: Final = 100
 BACKOFF_MAX_MS: Final = 60_000
@@ -72,7 +73,7 @@ class Outgoing:
         return priority
 
     def _start_time_ms(self) -> int:
-        """Return when the message is due, or 0 for at once. If it expires before its ETA, it is due then."""
+        """Return when the message is due, or 0 for at once. That is its ETA, or its expiry if that is earlier."""
         eta = _unix_ms(self.headers.get("eta"))
         expires = _unix_ms(self.headers.get("expires"))
         if not expires:
@@ -86,9 +87,10 @@ def _unix_ms(header: object) -> int:
         return 0
     try:
         time = datetime.fromisoformat(header)
-    except ValueError:  # the worker reports this
+    except ValueError:  # Celery's worker reports the invalid header
         return 0
-    if time.tzinfo is None:  # only the worker knows the zone, and it waits for the remaining hours
+    if time.tzinfo is None:
+        # Only the worker knows the time zone. Deliver at the earliest possible moment, and let it wait for the rest.
         time = time.replace(tzinfo=EARLIEST_ZONE)
     return max(math.ceil(time.timestamp() * 1000), 0)
 

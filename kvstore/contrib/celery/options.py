@@ -4,19 +4,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Final, Self
 
-REPUBLISH_SECONDS: Final = 600  # for this long, a message that is published again after an error is recognized
+REPUBLISH_SECONDS: Final = 600  # how long a message that is republished after an error is deduplicated
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
     global_keyprefix: str = ""  # precedes all keys and the names of all queues
-    keep: int = REPUBLISH_SECONDS  # how long a settled message stays visible, or 0 for the cluster's default
+    # The seconds for which an acknowledged or rejected message stays visible, or 0 for the cluster's default.
+    keep: int = REPUBLISH_SECONDS
     lease_ttl: int = 10  # the seconds after which the messages of an unreachable worker return to their queues
-    lowest_priority_first: bool = False  # as on Redis
+    lowest_priority_first: bool = False  # deliver lower priority numbers first, as the Redis transport does
 
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Self:
-        """Read our options. The same mapping has Kombu's own, so other names are no error."""
+        """Read kvstore's options. The same mapping holds Kombu's own options, so unknown names are ignored."""
         values: dict[str, Any] = {}
         for field in fields(cls):
             value = settings.get(field.name, field.default)

@@ -18,11 +18,12 @@ from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 
-Arrival: TypeAlias = tuple[bytes, bytes] | ClientError  # a key with its value, or why no more will come
+Arrival: TypeAlias = tuple[bytes, bytes] | ClientError  # a key with its value, or the error that has ended a watch
 
 INTERVAL_SECONDS: Final = 0.5
 READ_BATCH: Final = 64  # below the limit on the operations of a transaction
-READ_SECONDS_MIN: Final = 1.0  # however short a timeout is, it must find a result that exists
+# The first read gets at least this long, so that even a very short timeout finds a result that already exists.
+READ_SECONDS_MIN: Final = 1.0
 WATCHES_MAX: Final = 64  # for more keys, one watch covers their common prefix
 NOT_READ: Final = 0  # in place of a revision: the keys' current values have yet to be read
 
@@ -48,7 +49,7 @@ async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | N
     # `txn.put` returns etcd's message or kvstore's, depending on the TTL. Either encoding fits this field.
     request.success.add().request_put.MergeFromString(txn.put(key, value, ttl=ttl).SerializeToString())
     request.failure.add().request_range.key = key
-    # The comparison makes a repeat harmless. With `Client.txn`, every member would also store an idempotency key.
+    # The comparison makes the request idempotent. `Client.txn` would make every member store an idempotency key too.
     response = await client._calls.repeat_without_key(lambda endpoint: endpoint.keys.Txn, request, timeout=None)
     if response.succeeded:
         return None

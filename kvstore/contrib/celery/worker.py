@@ -24,7 +24,7 @@ from kvstore.contrib.celery.inbox import Inbox
 from kvstore.contrib.celery.messages import decode
 from kvstore.pb.tasks_pb2 import TaskAttempt
 
-SETTLED_MAX: Final = 2 * CAPACITY_MAX
+SETTLED_MAX: Final = 2 * CAPACITY_MAX  # how many tokens of acknowledged or rejected messages are remembered
 
 log = Logger(__name__)
 

@@ -123,7 +123,7 @@ class KvstoreBackend(BaseTaskBackend):
         return problems
 
     def _shares_queues_with(self, other: "KvstoreBackend") -> bool:
-        if not self.queues or not other.queues:  # such a backend accepts every queue
+        if not self.queues or not other.queues:  # a backend without QUEUES accepts every queue
             return True
         return not set(self.queues).isdisjoint(other.queues)
 
@@ -199,7 +199,7 @@ class KvstoreBackend(BaseTaskBackend):
             raise also_as(InvalidTask, error) from None
 
     async def _read(self, id_: str) -> tuple[TaskInfo, list[Run]]:
-        """Return a task and its attempts. Those of a completed task are in its result instead."""
+        """Return a task and the records of its attempts. A completed task has these records in its result instead."""
         client = self.settings.client
         runs = []
         try:
@@ -234,7 +234,7 @@ class KvstoreBackend(BaseTaskBackend):
         task = records.as_enqueued(task, enqueued)
         result = records.task_result(task, info.id, enqueued, args, kwargs, runs, status, finished, value)
 
-        has_exception = runs and runs[-1].exception_class  # after a timeout, for example, there is none
+        has_exception = runs and runs[-1].exception_class  # an attempt that timed out, for example, has recorded none
         if info.state == "cancelled":
             result.errors.append(_error(TaskCancelled, "the task was cancelled"))
         elif info.state == "failed" and not has_exception:

@@ -63,7 +63,7 @@ def worker_app(backend: KvstoreBackend) -> App:
 
     @app.on_outcome
     def report_interruption(outcome: AttemptOutcome) -> None:
-        """Send the signal for a task that has failed for a reason that its function has not seen."""
+        """Send `task_finished` if a task ended without its function raising, as after a timeout or a crash."""
         if outcome.state in ("failed", "cancelled") and outcome.kind != "raised":
             threading.Thread(target=send_finished, args=[outcome.id], daemon=False).start()  # a hook must not block
 
@@ -159,7 +159,7 @@ def _call(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: dict[str, An
     limit = current()._time_limit
     if limit is None or not iscoroutinefunction(task.func):
         return task.call(*args, **kwargs)
-    # The coroutine runs in another thread, where an exception in this one would not stop it.
+    # The coroutine runs in another thread, so interrupting this thread at the time limit would not stop it.
     return async_to_sync(limit.run_async)(partial(task.acall, *args, **kwargs))
 
 

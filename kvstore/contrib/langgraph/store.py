@@ -112,7 +112,7 @@ class _Items:
                 return await self._refresh_and_convert(SearchItem, await self._search(op), op.refresh_ttl)
             case ListNamespacesOp():
                 return await self._namespaces(op)
-            case PutOp():  # it has no result, and `run` writes it afterwards
+            case PutOp():  # a put has no result, and `run` writes it afterwards
                 return None
         raise TypeError(f"unknown store operation: {type(op).__name__}")
 
@@ -186,7 +186,8 @@ class _Items:
             if kv is None:
                 break
             namespace, _ = self._parse_key(kv.key)
-            scan.skip(self._prefix + folder(*namespace) + b"/")  # its own items, but not the namespaces below it
+            # Skip the namespace's own items, but not the namespaces below it.
+            scan.skip(self._prefix + folder(*namespace) + b"/")
             if all(namespace_matches(namespace, condition) for condition in conditions):
                 truncated = namespace[: op.max_depth]  # None keeps all labels
                 namespaces.append(truncated)

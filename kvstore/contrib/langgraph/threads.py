@@ -111,7 +111,7 @@ class Threads:
         """
         path = address.path + _PENDING + folder(task)
         stored = None  # assume that nothing is stored yet, since most tasks write only once
-        revision = 0  # that of a record which does not exist
+        revision = 0  # revision 0 requires that the record does not exist yet
         while True:
             merged = _merge_writes(_decode_writes(stored), writes)
             value = packb([tuple(write) for write in merged])
@@ -176,7 +176,8 @@ class Threads:
         """Delete old checkpoints. Keep each namespace's latest one, and the ancestors that its delta channels need."""
         for thread in threads:
             addresses = [address async for address, _ in self._read_summaries(Query(thread))]
-            latest = {address.namespace: address for address in reversed(addresses)}  # the newest is set last
+            # The addresses are sorted newest first. In reverse, the newest of each namespace overwrites the others.
+            latest = {address.namespace: address for address in reversed(addresses)}
             kept = {needed for address in latest.values() async for needed in self._with_needed_ancestors(address)}
             await map_concurrently(self._delete, [address for address in addresses if address not in kept])
 

@@ -26,7 +26,7 @@ READS_MAX: Final = 50  # maximum number of concurrent reads for tasks with user-
 
 
 async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
-    """Return the result of each task that `last` has waited for, in submission order."""
+    """Return the results of the group whose final task is `last`, in submission order."""
     chosen = chosen_ids(last)
     ids = member_ids(last, chosen)
     prefix_of_derived = f"{asked_id(last.id)}/"
@@ -70,7 +70,7 @@ async def _read_by_id(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[Tas
 
 async def _read_by_prefix(tasks: TaskCalls, prefix: str) -> AsyncIterator[TaskInfo]:
     after = prefix
-    while after:  # it is empty after the last page
+    while after:  # `find` returns an empty cursor with the last page
         page, after = await tasks.find(prefix=prefix, after=after, limit=RESULTS_MAX)
         for task in page:
             yield task

@@ -23,7 +23,7 @@ class Success:
     result: bytes
     txn: AnyTxn | None
     tasks: Sequence[Task]
-    received_signals: int | None = None  # of a workflow run
+    received_signals: int | None = None  # the number of signals that a workflow run has received
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +41,9 @@ class Failure:
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
     suspension: Suspension | None = None  # a workflow run is waiting, and has not failed
     step_error: str = ""  # the error of a step that the suspended run will retry
-    kind: OutcomeKind | None = None  # set if the flags do not tell it
-    exception: BaseException | None = field(default=None, compare=False)  # it does not leave a child process
+    kind: OutcomeKind | None = None  # set only if the kind does not follow from the flags
+    # The exception is None if the function ran in a child process.
+    exception: BaseException | None = field(default=None, compare=False)
 
     @staticmethod
     def of(error: BaseException) -> "Failure":

@@ -47,5 +47,5 @@ def restoring_stop_signals() -> Iterator[None]:
     finally:
         if threading.current_thread() is threading.main_thread():
             for number, handler in handlers.items():
-                # None stands for a handler of a program that embeds Python, which Python cannot install again.
+                # `getsignal` returns None for a handler that was not installed from Python, and so cannot be restored.
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)

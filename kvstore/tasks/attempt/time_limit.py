@@ -65,7 +65,7 @@ class TimeLimit:
 
 
 def _interrupt_thread(thread: int) -> None:
-    """Raise `TimeLimitExceeded` in the thread when that next runs Python code."""
+    """Raise `TimeLimitExceeded` in the thread as soon as it runs Python code again."""
     this_thread = threading.get_ident()
     if thread == this_thread:
         raise TimeLimitExceeded

@@ -39,7 +39,8 @@ class Child:
         self._is_interrupted = False
         self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._unsent = encode(setup)  # it goes out with the first request, since a constructor cannot await
+        # The setup message is sent with the first request, since a constructor cannot await.
+        self._unsent = encode(setup)
         arguments = [str(os.getpid()), str(child_socket.fileno()), *map(str, sys.path)]
         self._output = ChildOutput()
         with child_socket, closing(self._output):
@@ -68,7 +69,7 @@ class Child:
     async def run(self, call: Call, on_outage: Callable[[], None], stopping: asyncio.Event | None = None) -> Outcome:
         """Run an attempt of the function that the child has loaded.
 
-        stopping: notify the child when this is set, so that it hands its workflow run over.
+        stopping: notify the child when this is set, so that it suspends its workflow run for another worker.
         """
         attempt = call.attempt
         task = attempt._task.SerializeToString()
@@ -123,7 +124,7 @@ class Child:
                     await asyncio.sleep(POLL_SECONDS)
 
     def interrupt(self) -> None:
-        """Tell the function that its time is up. The child is not reused, so that what the task has started dies."""
+        """Interrupt the function at its time limit. The child is not reused, so the task's subprocesses are killed."""
         self._is_interrupted = True
         self.is_ready = False
         self._guard.send_signal(guard.TIME_LIMIT_SIGNAL)
@@ -138,8 +139,8 @@ class Child:
 
     async def _died(self) -> Failure:
         code = await self._exit_code()
-        # A negative code means that a signal has killed the guard. For the child, the guard adds SIGNALLED to the
-        # signal.
+        # A negative code means that a signal has killed the guard itself. If a signal has killed the child, the guard
+        # exits with SIGNALLED plus the signal's number.
         signal_number = -code if code < 0 else code - guard.SIGNALLED
         cause = f"exit code {code}"
         if signal_number in list(signal.Signals):

@@ -71,7 +71,7 @@ class _Server:
             try:
                 while True:
                     message = self._receive()
-                    if not isinstance(message, Stopping):  # that may arrive just after its run has ended
+                    if not isinstance(message, Stopping):  # a `Stopping` may arrive just after its run has ended
                         self._serve_one(message)
             except EOFError:
                 self._loop.run(self._run_cache.close())

@@ -23,7 +23,7 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def main(worker: int, socket: int) -> None:
-    """Fork into the guard and the child. `worker` is a process id, and `socket` the descriptor that leads to it."""
+    """Fork into the guard and the child. `worker` is the worker's pid, and `socket` a descriptor connected to it."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # the guard adopts orphans, even those that start a session of their own
     # Ignore these signals. systemd sends them to every process, but only the worker may stop a child.
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -54,9 +54,9 @@ def _guard(worker: int, child: int) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
     signal.setitimer(signal.ITIMER_REAL, POLL_SECONDS, POLL_SECONDS)
 
-    exited = status = 0
-    while exited != child:
-        exited, status = os.wait()  # also reaps adopted orphans
+    exited_pid = status = 0
+    while exited_pid != child:
+        exited_pid, status = os.wait()  # also reaps adopted orphans
     signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL, TIME_LIMIT_SIGNAL, signal.SIGALRM])
     with suppress(OSError):
         os.killpg(child, signal.SIGKILL)

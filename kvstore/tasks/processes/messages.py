@@ -35,7 +35,7 @@ class Setup:
 @dataclass(frozen=True, slots=True)
 class Run:
     task: bytes  # an encoded Task
-    number: int  # of the attempt, from 1
+    number: int  # the attempt's number, starting at 1
     token: int  # the attempt's fencing token
     results: Sequence[GroupResult]
     limits: Limits

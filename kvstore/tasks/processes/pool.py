@@ -45,7 +45,7 @@ class Children:
 
     @property
     def has_unused_limits(self) -> bool:
-        """Whether children have a limit, although no function runs in one."""
+        """Whether a limit per child process is set, although no function runs in a child."""
         if self._runs_plain_functions or any(map(self.runs, self._app.functions.values())):
             return False
         return bool(self._max_tasks or self._max_memory)
@@ -91,7 +91,7 @@ class Children:
 
     def _setup(self) -> Setup:
         preparation = multiprocessing.spawn.get_preparation_data("task")
-        preparation["authkey"] = bytes(preparation["authkey"])  # its own class refuses to be pickled
+        preparation["authkey"] = bytes(preparation["authkey"])  # multiprocessing's key type cannot be pickled
         return Setup(
             preparation,
             self._initializer,

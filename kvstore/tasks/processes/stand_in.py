@@ -1,4 +1,7 @@
-"""Renews the lease and sends the heartbeats of a blocked worker. This code runs in the keeper process."""
+"""Renews the lease and sends the heartbeats of a worker whose event loop is blocked.
+
+This code runs in the *keeper*, a helper process that each worker starts.
+"""
 
 import asyncio
 from collections.abc import Sequence

@@ -109,7 +109,7 @@ class Worker:
         self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
         self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
         self._until_empty = until_empty
-        # By queue: the dead-lettered, waiting and delayed tasks at the last poll.
+        # By queue: the number of dead-lettered, waiting and delayed tasks at the last poll.
         self._leftover_counts: dict[str, int] = {}
         self._must_sync_schedules = sync_schedules and bool(app.name)
         self._stopping = asyncio.Event()
@@ -209,7 +209,7 @@ class Worker:
             await asyncio.sleep(RETRY_SECONDS)
 
     def _note_outage(self, error: ClientError | None) -> None:
-        """Log the start of an outage, or with None its end, once each."""
+        """Log the start of an outage, or its end if `error` is None. Each is logged only once."""
         if error is not None and self._outage_since is None:
             self._outage_since = time.monotonic()
             log.warning("cluster is unreachable; retrying", reason=error.message)
@@ -256,8 +256,9 @@ class Worker:
     def _registration(self) -> tuple[list[str], int]:
         """Return the queues to take tasks from, and the number of attempts to hold.
 
-        An outcome for which the cluster has no room must not stop the other queues, so it uses up no capacity. To bound
-        these outcomes, a queue is left out while it has enough of them to fill the worker.
+        A job is *held back* while the cluster refuses its outcome, because of a rate limit or a lack of space. Such a
+        job must not stop the other queues, so it uses up no capacity. To bound the number of these jobs, a queue is
+        left out while it has enough of them to fill the worker.
         """
         capacity = self._capacity()
         held_back = Counter([job.task.queue for job in self._jobs.values() if job.is_held_back])
@@ -371,7 +372,8 @@ class Worker:
                 continue
             job = Job(client, assigned, assigned.task, must_confirm(assigned), stopped=stopped)
             self._jobs[token] = job
-            # Batching delays the report. If the start is recorded, a crash in that delay would use up a retry.
+            # Batching delays the report. If the cluster has recorded the attempt's start, a crash during that delay
+            # would use up a retry, so such attempts are not batched.
             if not job.must_confirm:
                 job.linger = linger
                 linger.running += 1
@@ -407,7 +409,8 @@ class Worker:
             del self._jobs[job.assigned.token]
             if self._outcome_hooks or job.span is not None:
                 notify(self._outcome_hooks, job)
-            job.call = None  # it refers back to the job, and the cycle would keep the payload until a collection
+            # The call refers back to the job, and that cycle would keep the payload until a garbage collection.
+            job.call = None
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
         name = job.task.name

@@ -55,7 +55,9 @@ def run_worker(
 
 def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     task = loop.create_task(work)
-    is_done = False  # unlike `task.done()`, this means that no call of `stop` is left for the loop's next user
+    # `task.done()` becomes true before `finish` has run. Returning then would leave a call of `loop.stop` pending for
+    # the loop's next user.
+    is_done = False
 
     def finish(_: object) -> None:
         nonlocal is_done

@@ -48,7 +48,7 @@ def _parse_address(address: str) -> tuple[str, int]:
 
 class _Server(ThreadingHTTPServer):
     def __init__(self, host: str, port: int, respond: Responder) -> None:
-        if host == "0.0.0.0" and socket.has_dualstack_ipv6():  # as for a member, this means IPv6 too
+        if host == "0.0.0.0" and socket.has_dualstack_ipv6():  # a cluster member treats it as IPv4 and IPv6 too
             host = "::"
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.respond = respond

@@ -58,7 +58,7 @@ class Job:
     has_timed_out: bool = False
     has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
-    is_held_back: bool = False  # the cluster has had no room for the outcome
+    is_held_back: bool = False  # the cluster has refused the outcome, because of a rate limit or a lack of space
     report_stall: Callable[[], object] = do_nothing  # tells the cluster to stop enforcing the run timeout
     on_append: Callable[[], object] = do_nothing  # called after each new entry of a workflow's journal
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt

@@ -42,7 +42,7 @@ class Metrics:
         self._functions = functions
         self._queues = queues
         self._problem = problem
-        self._started: set[tuple[str, str]] = set()  # the queues and names that have their counters
+        self._started: set[tuple[str, str]] = set()  # the (queue, task name) pairs whose counters exist
         registry = prometheus.CollectorRegistry()
         labels = ["queue", "name"]
         self._attempts = prometheus.Counter(
@@ -78,9 +78,9 @@ class Metrics:
         if path != "/livez":
             return 404, b"a worker serves /metrics and /livez\n"
 
-        has_turned = threading.Event()
-        loop.call_soon_threadsafe(has_turned.set)
-        if not has_turned.wait(LOOP_SECONDS):
+        has_responded = threading.Event()
+        loop.call_soon_threadsafe(has_responded.set)
+        if not has_responded.wait(LOOP_SECONDS):
             return 503, b"the event loop is blocked\n"
         if problem := self._problem():
             return 503, f"{problem}\n".encode()

@@ -61,7 +61,7 @@ class Sources:
     def _wait_for_change(self) -> None:
         while not (changed := _stamps() ^ self._stamps):  # the files that were added, removed or modified
             time.sleep(POLL_SECONDS)
-        path, _mtime = min(changed)  # one of them is enough for the log
+        path, _mtime = min(changed)  # one changed file is enough for the log
         log.info("source code changed; restarting", file=path)
 
 

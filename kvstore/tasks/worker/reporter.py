@@ -149,7 +149,7 @@ class Reporter:
         )
         job.state = await self._retry(session, job, call, (ClientError,))
         if delay:
-            self._ignores_delays = job.state == "waiting"  # otherwise it would be "delayed"
+            self._ignores_delays = job.state == "waiting"  # a cluster that honours the delay reports "delayed"
 
     async def _retry(
         self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]

@@ -81,7 +81,9 @@ class Runner:
         if job.task.is_workflow:
             must_wait = job.assigned.is_suspect or job.must_confirm or self._slots.locked()
             if must_wait:
-                job.assigned.ClearField("journal")  # the run may be cancelled meanwhile, so it must read its journal
+                # The journal that came with the assignment would miss a cancellation during the wait, so the run must
+                # read it again.
+                job.assigned.ClearField("journal")
 
         if not job.assigned.is_suspect:
             async with self._slots:
@@ -159,7 +161,7 @@ class Runner:
 
     async def _run_in_child(self, job: Job, call: Call, child: Child) -> Outcome:
         """Run the function in a child process. After a timeout, it gets KILL_SECONDS to clean up."""
-        if job.task.is_workflow:  # a run goes on in its next attempt, so it has nothing to clean up
+        if job.task.is_workflow:  # a workflow resumes in its next attempt, so it has nothing to clean up
             return await child.run(call, job.note_outage, self._stopping)
         calling = asyncio.create_task(child.run(call, job.note_outage))
         try:
@@ -192,7 +194,7 @@ class Runner:
         except asyncio.CancelledError:
             call.attempt.is_cancelled = True
             if calling.cancel():
-                self.abandoned.add(call.attempt)  # until it ends, and `forget` is called
+                self.abandoned.add(call.attempt)  # `forget` removes it again when the coroutine ends
                 await asyncio.wait([calling], timeout=CANCEL_SECONDS)
             has_outcome = calling.done() and not calling.cancelled()
             if job.stopped is None or not has_outcome:
@@ -213,7 +215,7 @@ class Runner:
         limit = TimeLimit() if job.task.run_timeout_ms else None
         attempt._time_limit = limit
 
-        def run() -> "Callable[[], None]":  # without the quotes, it would be evaluated for each task
+        def run() -> "Callable[[], None]":  # quoted, so that the annotation is not evaluated for each task
             outcome = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
             if limit is not None and limit.has_expired:
                 # The exception may have left a connection or other thread-local state half changed.
@@ -239,7 +241,7 @@ class Runner:
             attempt.is_cancelled = True
             if attempt in self.in_threads:
                 self.abandoned.add(attempt)
-                if limit is not None:  # it also applies if the attempt was stopped earlier for another reason
+                if limit is not None:  # the time limit also applies to an attempt that was stopped before its deadline
                     loop.call_later(job.deadline + CANCEL_SECONDS - time.monotonic(), limit.expire)
             raise
 

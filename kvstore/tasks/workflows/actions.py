@@ -15,12 +15,16 @@ from typing import Final, final
 from kvstore.tasks.workflows.branches import active, follow_attempt
 from kvstore.tasks.workflows.deliveries import Action, EntryRequest
 
-ACTIONS_MAX: Final = 100  # the steps of a run that are in progress at the same time; further ones wait
+# The maximum number of steps that a run has in progress at once. Further steps wait for their turn.
+ACTIONS_MAX: Final = 100
 
 
 @final
 class Actions:
-    """Steps and other writes have a limit each, so that a timer fires although the limit of steps is reached."""
+    """The timed, ready and running actions of a run.
+
+    Steps and other writes have separate limits, so that a timer can fire while the limit of steps is reached.
+    """
 
     def __init__(self, on_end: Callable[[BaseException | None], None]) -> None:
         """on_end: called when an action has ended, with its exception."""
@@ -31,7 +35,7 @@ class Actions:
         self.running_writes: set[asyncio.Task[object]] = set()
         self.interrupted: set[asyncio.Task[object]] = set()  # the steps that were cancelled, and have not ended yet
         self._timed: list[tuple[int, int, EntryRequest]] = []  # a heap of the requests whose action is not due yet
-        self._tie_breakers = count()  # breaks ties in the heap
+        self._tie_breakers = count()
 
     def add(self, request: EntryRequest) -> None:
         if request.action is None:
@@ -73,7 +77,7 @@ class Actions:
         return 0
 
     def advance_to(self, now_ms: float) -> None:
-        """Make the actions ready that are due at this log time."""
+        """Mark the actions that are due at `now_ms`, a time on the cluster's clock, as ready."""
         while 0 < self.due_ms <= now_ms:
             _, _, request = heappop(self._timed)
             self._ready_queue_of(request)[request] = None
@@ -116,7 +120,8 @@ class Actions:
             self.interrupted.discard(task)
             self._on_end(None if task.cancelled() else task.exception())
 
-        context.run(active.set, None)  # an action is no part of the function
+        # An action is not part of the workflow's function, so `in_workflow()` must be false in it.
+        context.run(active.set, None)
         task = asyncio.create_task(action(), context=context)
         task.add_done_callback(finished)
         running.add(task)

@@ -81,13 +81,15 @@ class Branch(asyncio.Task[Any]):
         self._coroutine = coroutine
         self._parent: Branch | None = parent
         self.branches = branches
-        self.counts: dict[object, int] = {}  # of its equal operations, and of its equal children
+        # How many operations and child branches it has started with each identity.
+        self.counts: dict[object, int] = {}
         self.id: int = 0  # only the root keeps 0
         self.attempt_context: Context = branches.attempt_context
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.was_thrown_into = False  # it has last been resumed with an exception
         self.awaited: Any = None  # the future on which it is blocked
-        self.last_timer: list[int] = []  # the entries of its last asyncio timer that has fired, outside of handlers
+        # The numbers of the journal entries of its last asyncio timer that fired outside of exception handlers.
+        self.last_timer: list[int] = []
         if parent is not None:
             self.id = parent.next_id(*_identity(coroutine))
             self.attempt_context = parent.attempt_context
@@ -171,10 +173,11 @@ class Branches:
         self.root: Branch | None = None  # runs the workflow's function
         self.live: dict[Branch, None] = {}
         self.live_ids: set[int] = set()
-        # Those that await a future which the loop has not made. Only something unknown, like a thread, can complete it.
+        # The branches that await a future which the run's loop has not created. Only something that the run does not
+        # know of, such as a thread, can complete that future.
         self.awaiting_foreign: set[Branch] = set()
-        self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
-        self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
+        self.outer_error: BaseException | None = None  # the exception that the host is handling while it runs the loop
+        self.late_errors: list[BaseException] = []  # the exceptions of branches that outlived the root
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
         self.serials = count(zlib.crc32(run_id.encode()) << 12)
         self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
@@ -257,7 +260,8 @@ class _CoroutineProxy(Coroutine[Any, Any, Any]):
         """Run the coroutine until it blocks, and return the future that it awaits."""
         branch = self._branch
         branches = self._branch.branches
-        if self._error is not None:  # the delay below is over
+        if self._error is not None:
+            # The coroutine has already raised, and the delay that `on_error` asked for is over.
             raise self._error
         if branch.attempt_context is not branches.attempt_context:
             follow_attempt(branch.attempt_context, branches.attempt_context)

@@ -9,13 +9,17 @@ ENTRIES_MIN: Final = 50  # a shorter journal is cheap to replay
 RUNS_MAX: Final = 200
 BYTES_MAX: Final = 128 << 20
 ENTRY_BYTES: Final = 2 << 10  # the estimated memory of an entry's operation
-BRANCH_BYTES: Final = 4 << 10
-THREAD_BYTES: Final = 1 << 20  # of a branch of an ordinary function
+BRANCH_BYTES: Final = 4 << 10  # the estimated memory of a branch, which is an asyncio task of the run
+THREAD_BYTES: Final = 1 << 20  # the estimated memory of a branch that runs in a thread
 
 
 @final
 class RunCache:
-    """A run in the cache holds no slot. If another worker advances it, this one catches up from the journal."""
+    """Keeps the most recently suspended runs, up to RUNS_MAX and BYTES_MAX.
+
+    A cached run does not count towards the worker's concurrency. If another worker advances the run, the cached copy
+    catches up from the journal.
+    """
 
     def __init__(self) -> None:
         self._runs: OrderedDict[str, tuple[Run, int]] = OrderedDict()  # by id, with the size; the oldest first

@@ -8,15 +8,15 @@ from kvstore.tasks.attempt.outcome import leaves
 
 
 class ReturnedStep(NamedTuple):
-    number: int  # of its entry
+    number: int  # the number of the step's journal entry
     is_handling_error: bool  # it was called while an exception was being handled
-    is_root: bool  # the function's own branch has called it
+    is_root: bool  # the workflow's function called it directly, not in an asyncio task of its own
 
 
 class _Cause(NamedTuple):
     error: BaseException  # kept alive, so that no other object gets its id
-    numbers: list[int]  # the entries from which it comes
-    steps_before: int  # how many steps had returned by then
+    numbers: list[int]  # the numbers of the journal entries that caused the error
+    steps_before: int  # how many steps had returned when the error was raised
 
 
 @final
@@ -47,7 +47,7 @@ class Causes:
         return {number for cause in self._find_all(error) for number in cause.numbers}
 
     def first_compensation(self, error: BaseException) -> int:
-        """Return the entry of the first step that has compensated for the function's final error, or 0 if none has."""
+        """Return the entry number of the first step that compensated for the function's final error, or 0."""
         starts = [cause.steps_before for cause in self._find_all(error)]
         start = min(starts, default=self._end_of_work())
         numbers = [step.number for step in self.steps[start:] if step.is_handling_error or step.is_root]

@@ -19,6 +19,8 @@ _UNFINISHED: Final = ("waiting", "delayed", "running")
 
 
 class Checked(NamedTuple):
+    """The result of checking one run. The verdict "astray" means that the new code does not match its journal."""
+
     id: str
     name: str
     verdict: Literal["ok", "astray", "undecided"]
@@ -51,7 +53,7 @@ def _is_unfinished_run(task: TaskInfo) -> bool:
 
 
 async def _check(app: App, run: TaskInfo) -> Checked:
-    """Replay one run, in an attempt that is made up as a worker would get it."""
+    """Replay one run, in a simulated attempt with the data that a worker would receive."""
     function = app.functions.get(run.name)
     if not isinstance(function, WorkflowFunction):
         return Checked(run.id, run.name, "astray", "the app has no workflow with this name")

@@ -33,7 +33,8 @@ class Child(Generic[R]):
         self._run = run
         self._operation = operation
         self._decode = decode
-        self._unknown = run.unknown_result(started)  # None, unless a dry run has only pretended to start it
+        # A placeholder for the result if a dry run has only pretended to start the child, and otherwise None.
+        self._unknown = run.unknown_result(started)
         self._end: JournalEntry | None = None
         self._waiting = asyncio.Lock()  # the end is delivered once, but several branches may ask for it
 
@@ -50,7 +51,7 @@ class Child(Generic[R]):
         branch = run.loop.branches.current()
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
         async with asyncio.timeout(seconds), self._waiting:
-            # The child's end arrives under the key of its start. The wait itself has no record.
+            # The entry with the child's outcome has the same key as the entry of its start. Waiting writes no entry.
             operation = replace(started, kind="result", branch=branch, record_number=0)
             action = self._resume if started.key in run.journal.retried_keys else None
             request = EntryRequest(operation, action, reason=f"child {started.name}", is_wait=True)

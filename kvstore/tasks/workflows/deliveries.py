@@ -106,6 +106,8 @@ class _Offer(NamedTuple):
 
 
 class Deliveries:
+    """The open requests of a run, and the entries that can be delivered to them."""
+
     def __init__(self, journal: Journal, replay: Replay) -> None:
         self._journal = journal
         self._replay = replay
@@ -148,7 +150,10 @@ class Deliveries:
                 del self.reasons[request.reason]
 
     def was_waiting_at(self, number: int) -> bool:
-        """Whether the run waited when it was suspended after this entry. Otherwise it was only handed over."""
+        """Whether an open request was already recorded when the run was suspended after the entry `number`.
+
+        If not, the run was not waiting then: a stopping worker suspended it to hand it over to another worker.
+        """
         return any(0 < request.operation.record_number <= number for request in self.requests)
 
     def offer(self, slot: str) -> None:
@@ -207,7 +212,8 @@ class Deliveries:
         if not is_record(entry):  # the cluster has written it: a signal, or the end of a child
             if entry.number >= events_blocked_from:
                 return None
-            if self._next_timer_ms() < entry.time_ms:  # no worker was there to fire the timer in time
+            if self._next_timer_ms() < entry.time_ms:
+                # A timer was due before this event arrived, but no worker was there to fire it. The timer goes first.
                 self._postponed[offer.slot] = None
                 return None
 

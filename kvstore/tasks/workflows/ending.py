@@ -70,7 +70,7 @@ async def _continue(run: Run, attempt: Attempt, payload: bytes) -> None:
 
 
 def _inherited_status(journal: Journal) -> int:
-    """Return the entry with the status from before the run last continued as new, or 0."""
+    """Return the number of the entry with the status from before the run last continued as new, or 0."""
     # The status is the only VALUE entry that outlives `continue_as_new`.
     values = [entry.number for entry in journal.entries if entry.kind == Kind.VALUE]
     return max([number for number in values if number < journal.continued.number], default=0)

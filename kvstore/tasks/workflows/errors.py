@@ -31,7 +31,7 @@ class StepFailed(Exception):
 
 
 class RunStopped(Exception):
-    """Ends an attempt without the workflow's function noticing more than that it is interrupted."""
+    """Ends an attempt with the given outcome. The workflow's function sees only an `asyncio.CancelledError`."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.error)
@@ -39,10 +39,10 @@ class RunStopped(Exception):
 
 
 def lost_parts(error: BaseException, entry: JournalEntry) -> tuple[str, ...]:
-    """Name the parts of an exception that its entry has lost without any sign.
+    """Name the parts of an exception that its journal entry has lost, and whose loss would go unnoticed.
 
-    A lost attribute normally raises `AttributeError`. One that the class also defines would silently have another
-    value.
+    Reading a lost attribute normally raises `AttributeError`. But if the class defines an attribute of the same name,
+    the reader silently gets the class's value.
     """
     dropped = vars(error).keys() - json.loads(entry.data)["attributes"].keys()
     public = [name for name in sorted(dropped) if not name.startswith("_")]

@@ -28,7 +28,8 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 log = Logger(__name__)
-_bodies = WeakSet[CodeType]()  # the code of all workflows, by which a direct call is found on the stack
+# The code objects of all workflow functions. They show on the stack whether a workflow has called another directly.
+_bodies = WeakSet[CodeType]()
 
 
 def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
@@ -139,7 +140,10 @@ class WorkflowFunction(TaskFunction[P, R]):
         return run
 
     async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Run:
-        """Start a run that has no effect. `loaded` is that of a real attempt, which is looking ahead."""
+        """Start a run that replays `journal` without any effect.
+
+        loaded: if a real attempt starts the dry run, the number of the newest entry when that attempt began.
+        """
         attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
         attempt.name = self.name
         attempt.failure = real.failure
@@ -158,7 +162,8 @@ async def _call(body: Callable[[], Any]) -> Any:
 
 
 def _may_stay_in_memory(attempt: Attempt) -> bool:
-    # What the function has collected in `current()` would be missing in the next attempt.
+    # The writes, tasks and conditions that the function has collected in `current()` belong to this attempt. Only a
+    # full replay would collect them again for the next attempt.
     has_collected = any([attempt.operations, attempt.tasks, attempt.compares, attempt._reads])
     return not has_collected and not attempt._is_stopping()
 

@@ -47,7 +47,7 @@ def _text(value: Any) -> str:  # noqa: PLR0911
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value)
     if isinstance(value, list | tuple):
-        name = kind.__name__ if hasattr(value, "_fields") else ""  # only that of a named tuple counts
+        name = kind.__name__ if hasattr(value, "_fields") else ""  # the type's name counts only for a named tuple
         return f"{name}[{','.join(map(_text, value))}]"
     if isinstance(value, Mapping):
         pairs = sorted(f"{_text(key)}:{_text(item)}" for key, item in value.items())

@@ -29,7 +29,7 @@ NO_CRASH: Final = 0
 class InlineCluster:
     """Stands in for the app, its client and the client's `tasks`. It runs one attempt at a time.
 
-    values: the random values and child ids, by run and key. Each repetition of a run uses those of the first.
+    values: the random values and child ids, by run and key. A rerun with a crash reuses those of the first run.
     crash_at: where the worker crashes, counted from 1. There is a crash point before and after each commit.
     """
 
@@ -50,7 +50,7 @@ class InlineCluster:
         self._app = app
         self._keys = InlineKeys(keys)
         self._crash_at = crash_at
-        self._token = 1  # the fencing token, which a crash raises
+        self._token = 1  # the fencing token, which each crash increments
 
         # By task id
         self.journals: dict[str, list[pb.JournalEntry]] = defaultdict(list)
@@ -74,7 +74,8 @@ class InlineCluster:
             next_ms = min(task_ms, event_ms)
             if next_ms == inf:  # nothing can wake any task
                 break
-            if task.id in self.ends and next_ms > self.now_ms:  # after its end, only tasks that are due still run
+            if task.id in self.ends and next_ms > self.now_ms:
+                # The main task has finished, so the clock no longer skips ahead for the other tasks.
                 break
 
             self.now_ms = max(self.now_ms, int(next_ms))
@@ -241,7 +242,7 @@ class InlineCluster:
         entry_text = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
         self._pass_crash_point(f"before the commit of {entry_text}", request.token)
 
-        # Reuse the random value or the child's id of the first repetition, so that the results can be compared.
+        # Reuse the random value or the child's id from the run without a crash, so that the results can be compared.
         if entry.kind in (Kind.VALUE, Kind.CHILD):
             entry.data = self.values.setdefault((request.id, entry.key), entry.data)
         if entry.kind == Kind.CHILD:
@@ -257,4 +258,5 @@ class InlineCluster:
             self._append(request.id, entry)
 
         self._pass_crash_point(f"after the commit of {entry_text}", request.token)
-        return pb.TaskCompleteResponse(completed=completed)  # without a number, so the worker reads the stored entry
+        # The response has no entry number, which makes the worker read the entry as it was stored.
+        return pb.TaskCompleteResponse(completed=completed)

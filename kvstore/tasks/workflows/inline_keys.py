@@ -93,7 +93,8 @@ class InlineKeys:
 def _is_simulated(compare: Compare) -> bool:
     if compare.range_end:
         return False
-    if compare.mod_revision:  # a checksum stands in for it, which has no order
+    if compare.mod_revision:
+        # A checksum stands in for the revision, so only tests for equality are meaningful.
         return compare.result not in (Compare.GREATER, Compare.LESS)
     # A comparison with 0 asks only whether the key or its lease exists.
     return compare.version == compare.create_revision == compare.lease == 0

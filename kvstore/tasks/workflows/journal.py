@@ -38,37 +38,37 @@ class Journal:
         self.entries: list[JournalEntry] = []
         self.size = 0  # the bytes of the entries
         self.undelivered: dict[str, deque[JournalEntry]] = defaultdict(deque)  # by slot
-        # The first entries of earlier attempts that a replay should come to.
+        # The records that earlier attempts wrote. A replay is expected to call their operations again.
         self.records_to_claim: list[JournalEntry] = []
         self.newly_loaded: list[JournalEntry] = []  # all entries of earlier attempts, until the replay takes them
         self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
         self.received_signals = 0
 
-        # How far the run has come, as numbers of entries
+        # The progress of the run. Each of these values is the number of an entry.
         self.last_number = 0  # the newest entry
         self.loaded_until = 0  # the newest entry when this attempt began
         self.acted_until = -1  # earlier attempts have acted on the entries up to this one; -1 if there were none
-        self.suspended_at = 0  # the `seen` of the run's last suspension
+        self.suspended_at = 0  # the newest entry that the run had seen when it was last suspended
         self.cancel_requests: list[int] = []  # the CANCEL entries
         self.cancelling_at = 0  # the CANCELLING entry, if there is one
 
         # Indexes
         self.key_by_call: dict[int, str] = {}  # by `JournalEntry.call`
-        # By key: the branch that has made the record, unless that was forgotten.
+        # By key: the id of the branch (asyncio task) that wrote the record. Forgotten records are left out.
         self.branch_by_key: dict[str, int] = {}
         self.children: dict[str, str] = {}  # by key: the ids of the children that have not finished
         self.first_number_by_key: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
         self._last_number_by_key: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
         self.first_number_by_branch: dict[int, int] = {}  # by branch: the number of its first entry
 
-        # The effects of resuming a failed or cancelled run
+        # Resuming a failed or cancelled run *forgets* the entries of its failure: they stay, but no longer count.
         self.resumes: list[JournalEntry] = []
         self.rewinds = Rewinds()  # which entries no longer count
-        self.retried_keys: set[str] = set()  # of the operations whose failure was forgotten
+        self.retried_keys: set[str] = set()  # the keys of the operations whose failure was forgotten
 
     @property
     def now_ms(self) -> int:
-        """The cluster's log time. It is never ahead, so the worker's own clock cannot make a timer fire early."""
+        """An estimate of the cluster's log time. It is never ahead of the cluster, so no timer fires early."""
         return int(self._clock_ms + 1000 * self.store.clock())
 
     def _note_time(self, time_ms: int) -> None:
@@ -122,7 +122,7 @@ class Journal:
         return True
 
     def timeout_start_ms(self, begun: JournalEntry) -> int:
-        """Return the log time from which a timeout counts. One that has not expired restarts with a resumed run."""
+        """Return the log time from which a timeout counts. Resuming a run restarts its unexpired timeouts."""
         following = self.undelivered[begun.key]
         expiry = following[0].number if following else self.last_number + 1
         resume_times = [resume.time_ms for resume in self.resumes if resume.number < expiry]
@@ -198,7 +198,8 @@ class Journal:
         if is_record(entry):
             self._last_number_by_key[key] = entry.number
             if entry.number <= self.loaded_until:
-                self.acted_until = max(self.acted_until, entry.number - 1)  # its writer may have crashed at once
+                # The entry itself is excluded, because the worker may have crashed right after writing it.
+                self.acted_until = max(self.acted_until, entry.number - 1)
             if self.continued.number < entry.number <= self.loaded_until:
                 self.newly_loaded.append(entry)
 

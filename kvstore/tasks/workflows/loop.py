@@ -25,7 +25,7 @@ from kvstore.tasks.workflows.ordering import OrderedLoop
 
 log = Logger(__name__)
 
-TURNS_MAX: Final = 1000  # the host's loop gets a turn after this many
+TURNS_MAX: Final = 1000  # after this many iterations, `run_ready` returns so that the host can run
 _END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
 _CONTROL_FLOW: Final = (Cancelled, asyncio.CancelledError, ContinueAsNew)
 _IO_METHODS: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
@@ -42,7 +42,7 @@ class Owner(Protocol):
 
 @final
 class _Future(asyncio.Future[Any]):
-    """A future whose place in a set does not depend on its address."""
+    """A future with a deterministic hash, so that the order of a set of futures is the same in every replay."""
 
     serial = 0
 
@@ -99,7 +99,7 @@ class RunLoop(OrderedLoop):
             self.branches.outer_error = None
 
     def on_host(self, call: Callable[[], Awaitable[Any]]) -> "asyncio.Future[Any]":
-        """Have the host await a call. Such calls end in their order, and nothing else happens in between."""
+        """Have the host await a call. Such calls are awaited in order, and no entry is delivered in between."""
         future = self.create_future()
         self.host_calls.append((call, future))
         return future
@@ -158,7 +158,8 @@ class RunLoop(OrderedLoop):
             self._ready.append(handle)
 
         def forget(_: object) -> None:
-            timer.close()  # it has not begun if it was cancelled at once
+            # If the timer was cancelled before it started, Python would warn that it was never awaited.
+            timer.close()
             del self._timers[id(handle)]
 
         handle = asyncio.TimerHandle(self.seconds + delay, callback, args, self, context)

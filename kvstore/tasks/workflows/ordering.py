@@ -1,6 +1,7 @@
 """Removes the ways in which asyncio itself would make a workflow differ in two replays.
 
-They are beyond the reach of an event loop, so importing this module patches asyncio. Other loops notice nothing.
+A custom event loop cannot override these behaviours, so importing this module patches asyncio. The patches have no
+effect on other event loops.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ def _set(*items: Iterable[Any]) -> Any:
     return set(*items)
 
 
-# A global of that module, unlike a wrapper of the function, also reaches programs that have imported it by name.
+# Shadow the builtin in that module. Wrapping `as_completed` would miss programs that have already imported it by name.
 vars(asyncio.tasks)["set"] = _set
 
 _bound_loop = vars(asyncio.mixins._LoopBoundMixin)["_get_loop"]
@@ -47,7 +48,7 @@ if sys.version_info < (3, 12):
 
     @wraps(_wait_for)
     async def _wait_in_place(fut: Awaitable[Any], timeout: float | None) -> Any:
-        """Python 3.11 runs the awaitable in a task of its own, which later versions do not."""
+        """Replaces `asyncio.wait_for`, which starts an extra task on Python 3.11 but not on later versions."""
         needs_timer = timeout is not None and timeout > 0
         if not needs_timer or not isinstance(asyncio.get_running_loop(), OrderedLoop):
             return await _wait_for(fut, timeout)

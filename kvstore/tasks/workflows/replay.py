@@ -34,7 +34,7 @@ class Operation:
     call_hash: int  # tells it from equal operations, whatever the order in which the branches run
     key: str = ""
     record_number: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
-    called_after: int = 0  # the newest entry that had been delivered when it was called
+    called_after: int = 0  # the number of the newest delivered entry when the operation was called
     is_handling_error: bool = False  # it was called while an exception was being handled
 
     @property
@@ -47,12 +47,14 @@ class Operation:
 
 
 class Replay:
+    """Assigns keys to operations, and tracks the records that no operation has claimed yet."""
+
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # by key: the first entry of each record
-        self.last_delivered = journal.continued.number  # the newest entry that the replay has acted on
+        self.last_delivered = journal.continued.number  # the number of the newest delivered entry
         self.unclaimed_patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
-        self._used_keys = set(journal.rewinds.discarded_keys)  # the keys that are in use
+        self._used_keys = set(journal.rewinds.discarded_keys)
         self._last_suffixes: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
 
     def expect_more(self) -> None:
@@ -91,8 +93,8 @@ class Replay:
         """
         if branch is None or key in self.unclaimed:
             return False
-        first = self._journal.first_number_by_key.get(key, inf)
-        next_resume = next((resume.number for resume in self._journal.resumes if resume.number > first), inf)
+        record_number = self._journal.first_number_by_key.get(key, inf)
+        next_resume = next((resume.number for resume in self._journal.resumes if resume.number > record_number), inf)
         is_new_branch = self._journal.first_number_by_branch.get(branch.id, inf) >= next_resume
         return is_new_branch and owner not in branch.branches.live_ids
 
@@ -110,9 +112,9 @@ class Replay:
     def claim(self, operation: Operation, key: str) -> None:
         """Give the operation this key, and the record under it if an earlier attempt has written one."""
         self._used_keys.add(key)
-        first = self._journal.first_number_by_key.get(key, 0)
+        record_number = self._journal.first_number_by_key.get(key, 0)
         operation.key = key
-        operation.record_number = first if first <= self._journal.loaded_until else 0
+        operation.record_number = record_number if record_number <= self._journal.loaded_until else 0
         self._remove_unclaimed(key)
 
     def _remove_unclaimed(self, key: str) -> None:
@@ -138,6 +140,7 @@ def describe(entry: JournalEntry) -> str:
 
 
 def went_astray(line: str, difference: str) -> Failure:
+    """Return the failure of a replay that diverges from its journal. `line` is the user's code line, or ""."""
     where = f" at {line}" if line else ""
     advice = "Make the function deterministic, or guard the change with patched(), and then resume the run"
     return Failure(f"the replay went astray{where}: {difference}. {advice}", is_final=True)

@@ -1,4 +1,4 @@
-"""What a run tells people while it is in progress: its status, and log lines that a replay does not repeat."""
+"""A run's reports on its progress: its status, and log lines that a replay does not repeat."""
 
 import logging
 from typing import Any, final
@@ -28,7 +28,7 @@ async def set_status(value: object) -> None:
     async def write() -> None:
         await run.journal.write(run.entry(operation, Kind.VALUE, data=data), is_status=True)
 
-    previous_number = run.status_number  # of the entry that holds the status
+    previous_number = run.status_number  # the number of the entry that holds the current status
     entry = await run.receive(EntryRequest(operation, write))
     run.status_number = max(previous_number, entry.number)
 

@@ -26,8 +26,9 @@ class Rewinds:
     def __init__(self) -> None:
         self.last_at = 0  # the number of the newest RESUME entry that has undone something, or 0
         self.forgotten: set[int] = set()  # the numbers of the failures and cancellations that no longer count
-        self.discarded_keys: set[str] = set()  # of the operations that a rerun replaces
-        # The entries from a failure on, each with the number at which the failure began: {2: 2, 3: 2, 4: 2} above.
+        self.discarded_keys: set[str] = set()  # the keys of the operations that a rerun replaces
+        # Maps the number of each entry from a failure on to the number at which that failure began. In the module's
+        # example, this is {2: 2, 3: 2, 4: 2}.
         self.aftermath: dict[int, int] = {}
 
     def read(self, entries: list[JournalEntry]) -> None:

@@ -9,7 +9,8 @@ writes it. Whenever all branches are blocked, the run does the first of these th
 2. It starts the actions (actions.py). So a replay does not start a step that had lost a race.
 3. If no action is running either, it suspends.
 
-A subclass for each mode (strict/ and lenient/) decides what a cancellation and a change of code do.
+A subclass for each mode decides how a cancellation and changed code are handled. A *strict* run (strict/) must replay
+its past exactly. A *lenient* run (lenient/), the default, lets new code add and remove calls in its past.
 """
 
 import asyncio
@@ -40,12 +41,13 @@ from kvstore.tasks.workflows.replay import Operation, Replay
 log = Logger(__name__)
 
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
-CANCEL_POLLS: Final = 2  # a run that only runs steps looks for a cancellation after this many such intervals
+CANCEL_POLLS: Final = 2  # while only steps are running, check for a cancellation every CANCEL_POLLS * POLL_SECONDS
 SPIN_SECONDS: Final = 0.005  # the pause of a function that polls with `asyncio.sleep(0)`
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
-CLOSE_ROUNDS: Final = 100  # how often a function is interrupted that goes on waiting
-BUSY_ROUNDS: Final = 30  # branches that have not blocked after this many calls of `run_ready` are taken to poll
-DELIVERIES_MAX: Final = 200  # a replay lets the worker's event loop turn after this many entries
+CLOSE_ROUNDS: Final = 100  # how often `close` cancels a function that catches the cancellation and waits again
+# Branches that have not blocked after this many calls of `run_ready` are assumed to be in a polling loop.
+BUSY_ROUNDS: Final = 30
+DELIVERIES_MAX: Final = 200  # a replay yields to the worker's event loop after this many entries
 REASONS_MAX: Final = 10  # a suspension names at most this many things that the run waits for
 DUE_AT_ONCE_MS: Final = 1  # a time in the past; 0 would suspend the run without a limit
 
@@ -63,7 +65,7 @@ def current_run() -> "Run":
 
 
 class Verdict(NamedTuple):
-    """What `kvstore replay` says about a run."""
+    """What `kvstore replay` reports about a run. "astray" means that the code diverges from the run's journal."""
 
     word: Literal["ok", "astray", "undecided"]
     reason: str = ""
@@ -86,13 +88,15 @@ class Run(ABC):
         self.journal = journal
         self.function = function  # the WorkflowFunction
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
-        self.step_failures: dict[str, Failure] = {}  # by key: the tries of this attempt that await a retry
+        self.step_failures: dict[str, Failure] = {}  # by key: the failures of steps that await a retry
         self.status_number = 0  # the number of the entry that holds the run's status, or 0
-        self.closing_note = ""  # for the timeline, in the FAILED entry
+        self.closing_note = ""  # a text for the run's timeline, which is stored in the FAILED entry
         self.causes = Causes()
         self.loop = RunLoop(self, self._branches_type(self.refuse_io, journal.store.id))  # type: ignore[abstract]
         self.is_closed = False
-        self.is_repeatable = True  # only the journal has woken branches: none has polled, or awaited a foreign thread
+        # Whether a replay will see the same order of events. That holds as long as only journal entries have woken the
+        # branches, and no branch has polled or awaited a thread that the run did not start.
+        self.is_repeatable = True
         self.is_cancelled = False  # the cancellation has begun
         self.is_root_cancelled = False  # the cancellation began before the function had ended
         self._attempt = current()
@@ -102,7 +106,7 @@ class Run(ABC):
         self._origin_ms: int | None = None  # the log time at which the loop's time was 0
         self._busy_rounds = 0  # the calls of `run_ready` in a row after which the branches were not blocked
         self._has_polled = False  # once BUSY_ROUNDS is reached, the run no longer waits for busy branches to block
-        self._io_sites: set[str] = set()  # the lines whose I/O has had its warning
+        self._io_sites: set[str] = set()  # the code lines for which a warning about I/O has been logged
 
         self._set_up()
         self._expect_more()
@@ -116,7 +120,7 @@ class Run(ABC):
     def is_replaying(self) -> bool:
         return self.is_closed or self.journal.store.is_dry or self.replay.last_delivered <= self.journal.acted_until
 
-    # What a mode decides
+    # The methods that each mode implements or overrides
 
     @abstractmethod
     def _set_up(self) -> None:
@@ -125,7 +129,7 @@ class Run(ABC):
     @classmethod
     @abstractmethod
     async def check(cls, start: Starter) -> Verdict:
-        """Tell whether the function's code can go on with a run."""
+        """Check in a dry run, a replay without any effect, whether the current code can continue a run."""
 
     @abstractmethod
     async def patched(self, name: str, *, retired: bool) -> bool: ...
@@ -167,7 +171,7 @@ class Run(ABC):
     def _expect_more(self) -> None:
         self.replay.expect_more()
 
-    # For the operations
+    # The methods that operations call
 
     def key(self, *identity: object) -> str:
         """Return a key for something without entries: a digest of what identifies it, and a counter among equals."""
@@ -193,7 +197,8 @@ class Run(ABC):
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch = operation.branch.id
         entry.call = operation.call_hash
-        if kind == Kind.STEP and self.is_cancelled:  # the run may end without a FAILED entry, by force
+        if kind == Kind.STEP and self.is_cancelled:
+            # Mark the step itself as compensation, because a run that is stopped by force gets no FAILED entry.
             entry.compensated_from = self.journal.cancelling_at
         return entry
 
@@ -263,14 +268,14 @@ class Run(ABC):
         await self.journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling", data=note.encode()))
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
-        """End the attempt without the function's noticing why. The caller raises the returned exception."""
+        """End the attempt, and return a `CancelledError` for the caller to raise. The function never sees `reason`."""
         if not self.is_closed:
             self._error = RunStopped(reason) if isinstance(reason, Failure) else reason
             self.is_closed = True
         self._changed.set()
         return asyncio.CancelledError()
 
-    # For the loop
+    # The methods that the run's event loop calls
 
     def timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
         """Return a coroutine that sleeps for a timer of asyncio."""
@@ -317,7 +322,8 @@ class Run(ABC):
 
     def _offer(self, slot: str) -> None:
         self.deliveries.offer(slot)
-        if asyncio.current_task() not in self._actions.running_steps:  # a step is about to end, which wakes the run
+        # A step that writes an entry is about to end, and `_action_ended` wakes the run then.
+        if asyncio.current_task() not in self._actions.running_steps:
             self._changed.set()
 
     def _action_ended(self, error: BaseException | None) -> None:
@@ -335,7 +341,8 @@ class Run(ABC):
 
     def enter_attempt(self, attempt: Attempt) -> None:
         """Go on in a new attempt, after `Journal.load_more`."""
-        self._attempt.__dict__ = vars(attempt)  # `current()` is still the first attempt's object in all branches
+        # In all branches, `current()` still returns the first attempt's object, so that object takes on the new state.
+        self._attempt.__dict__ = vars(attempt)
         self._expect_more()
         self.step_failures.clear()
         self.loop.branches.attempt_context = copy_context()
@@ -366,7 +373,7 @@ class Run(ABC):
 
     @property
     def is_finished(self) -> bool:
-        """The function has ended, and the branches that it has left behind only wait."""
+        """Whether the function has ended, and its remaining branches are only waiting."""
         return self.root.done() and len(self.deliveries.requests) == self.deliveries.wait_count
 
     async def _deliver_all(self) -> None:
@@ -381,7 +388,7 @@ class Run(ABC):
             self._actions.advance_to(self.journal.now_ms)
 
     async def _run_branches(self) -> None:
-        """Let the branches run until they are blocked, or are taken to poll."""
+        """Let the branches run until they are blocked, or are assumed to be in a polling loop."""
         loop = self.loop
         while True:
             self._changed.clear()

@@ -39,9 +39,10 @@ R = TypeVar("R")
 log = Logger(__name__)
 
 CONFLICT_SECONDS: Final = 0.005  # after each conflict, a step waits up to this much longer before it runs again
-_OWN_OPTIONS: Final = ("name", "key", "retry_if", "retry_after")  # a task has all other options of a step too
+_OWN_OPTIONS: Final = ("name", "key", "retry_if", "retry_after")  # the options that steps do not share with tasks
 
-# Inspecting a function takes longer than the rest of a short step. By function, and by whether it is bound.
+# Signatures are cached, because inspecting a function takes longer than the rest of a short step. The outer key is the
+# function, and the inner key says whether it is a bound method.
 _signatures: Final[WeakKeyDictionary[Any, dict[bool, Signature]]] = WeakKeyDictionary()
 
 
@@ -176,14 +177,14 @@ class _Step:
     options: StepOptions
 
     async def outcome(self) -> Any:
-        """Follow the step's entries, trying it wherever the next one is missing. Return its result, or raise."""
+        """Return the step's result, or raise its error. Each try that the journal has no entry for is run now."""
         run = self.run
         operation = self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
         entry = await run.receive(EntryRequest(operation, partial(self._try, number=1)))
         while entry.kind == Kind.RETRY:
             due_ms = 0  # at once
-            if entry.state != CANCELLED:  # an interruption is no failed try
+            if entry.state != CANCELLED:  # an interruption does not count as a failed try
                 failures.append(entry.number)
                 due_ms = entry.time_ms + entry.wait_ms
             action = partial(self._try, len(failures) + 1)
@@ -274,7 +275,8 @@ class _Step:
             txn = attempt.request()
             if await journal.write(entry, txn, attempt.tasks):
                 return
-            # A step that has lost a race reads newer values when it runs again, so that does not use up a retry.
+            # A condition was false. The next call reads newer values, so it does not use up a retry. But if the
+            # conditions are the same as last time, calling the function again would not help.
             if txn is None or list(txn.compare) == last_conditions:
                 break
             last_conditions = list(txn.compare)

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 log = Logger(__name__)
 
-REMINDER_SECONDS: Final = 60.0  # a wait for a quota may last until an operator acts
+REMINDER_SECONDS: Final = 60.0  # how often the warning is repeated, since a wait for a quota may last long
 INVENTED_MAX: Final = 10_000  # a dry run gives up after this many entries that exist only in memory
 
 
@@ -40,7 +40,7 @@ class Store:
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
 
     def new_attempt(self, name: str, number: int) -> Attempt:
-        """Return what `current()` is in one try of a step."""
+        """Return the object that `current()` returns during one try of a step."""
         run = self._attempt
         step = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
         step.name = name
@@ -115,18 +115,19 @@ def _is_transient(error: errors.ClientError) -> bool:
 
 @final
 class DryStore(Store):
-    """Serves a copy of a journal, and changes nothing in the cluster."""
+    """Serves a copy of a journal for a dry run. New entries are *invented*: they never reach the cluster."""
 
     is_dry = True
 
     def __init__(self, attempt: Attempt, journal: TaskJournalResponse, *, repeats_io: bool) -> None:
-        """repeats_io: do the function's I/O outside steps, as every replay does, until something has been invented."""
+        """repeats_io: allow the function's I/O outside steps, as in a real replay, until an entry is invented."""
         super().__init__(attempt)
         self.allows_io = repeats_io
         self.is_stopping = lambda: False
         self.clock = lambda: 0.0
         self._journal = journal
-        self.last_real = journal.entries[-1].number if journal.entries else 0  # later entries are invented
+        # The number of the last entry that is not invented.
+        self.last_real = journal.entries[-1].number if journal.entries else 0
         self._last = self.last_real
 
     async def read(self, after: int) -> TaskJournalResponse:

@@ -176,7 +176,7 @@ def awaited(operation: F) -> F:
 
 
 async def _outside_a_run(operation: _Operation) -> Any:
-    # The garbage collector closes a function that has ignored all interruptions. If that one catches everything in a
-    # loop, only a pause can stop it.
+    # This is reached when the garbage collector closes a workflow's coroutine that has ignored all cancellations. If
+    # the coroutine catches every exception in a loop, raising at once would spin for ever. Yielding first stops it.
     await asyncio.sleep(0)
     return await operation()

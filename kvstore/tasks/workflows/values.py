@@ -1,6 +1,6 @@
 """Values that would differ between the replays of a run, unless they are recorded.
 
-Each has a name. If they were matched by their order, a call that new code adds would shift all later values.
+Each value has a name. If values were matched by their order, a call that new code adds would shift all later values.
 """
 
 import json

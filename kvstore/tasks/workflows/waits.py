@@ -28,7 +28,8 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     """
     run = current_run()
     wait_ms = _checked_ms("duration", duration)
-    if isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
+    if isinstance(duration, datetime):
+        # Only a name can identify this sleep. A time that each replay computes anew would start a new sleep each time.
         check_name("a sleep until a time", name)
     elif name:
         check_name("a sleep", name)

@@ -1,4 +1,4 @@
-"""Branches that know where they were started, and how far a cancellation has come in them.
+"""The branches of a *lenient* run, whose workflow is not strict. They track their call sites and the cancellation.
 
 A branch is an asyncio task of a workflow run. A `Site` is a line of the user's code, with the calls that led there.
 """
@@ -19,8 +19,8 @@ class LenientBranch(Branch):
     depth = 0  # the number of its ancestors
     site = Site()  # where it was started
     last_record = 0  # in a replay: the number of the first journal entry of its last operation
-    has_seen_cancel = False  # `Cancelled` was raised in it
-    has_resumed_work = False  # it has come back to its work after that
+    has_seen_cancel = False  # `Cancelled` has been raised in this branch
+    has_resumed_work = False  # the branch has caught `Cancelled` and tried to continue its normal work
     late_parent: "LenientBranch | None" = None  # its parent, if it was started after the cancellation began
 
     def _inherit(self, parent: Branch) -> None:
@@ -80,7 +80,7 @@ class LenientBranch(Branch):
 class LenientBranches(Branches):
     branch_type = LenientBranch
     is_cancelled = False  # the run's cancellation has begun
-    is_passing_cancel = False  # branches are ending with `Cancelled` right now
+    is_passing_cancel = False  # true while child branches are propagating `Cancelled` to their parents
 
     def current(self) -> LenientBranch:
         return cast(LenientBranch, super().current())

@@ -1,4 +1,4 @@
-"""What the loaded code tells about its lines. Its source file may be missing, or may have changed."""
+"""Analyses lines of code from their bytecode, because the source file may be missing or may have changed."""
 
 import dis
 from collections import defaultdict
@@ -46,7 +46,8 @@ def line_digest(line: Line) -> int:
     for instruction in _instructions(line.code).get(line.number, ()):
         if instruction.opname == "KW_NAMES":  # the keywords of a call, which newer versions load as a constant
             words.update(line.code.co_consts[instruction.arg or 0])
-        elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":  # only newer versions index with it
+        elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":
+            # Newer Python versions also use BINARY_OP for indexing, which is left out so that all versions agree.
             words.add(instruction.argrepr)
         elif instruction.opname.startswith("LOAD_"):
             values = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]

@@ -4,8 +4,8 @@
    compensation of an earlier failure.
 2. The children are cancelled, and a CANCELLING entry fixes the moment for later replays.
 3. Each operation that is waiting raises `Cancelled`. So does the next operation of each other branch.
-4. Whenever no branch is compensating, the cancellation moves outwards. It is raised in the innermost branches that it
-   has not reached, whatever they wait for. Or else the innermost branches that have raised it pass it to their parents.
+4. Whenever no branch is compensating, the cancellation moves outwards by one level. The innermost branches that have
+   not seen `Cancelled` get it, whatever they wait for. Once all have seen it, they propagate it to their parents.
 
 Only in phase 4 does a branch end with `Cancelled`. Earlier, a `TaskGroup` would interrupt its siblings' compensation.
 """
@@ -32,7 +32,7 @@ from kvstore.tasks.workflows.replay import Operation
 log = Logger(__name__)
 
 REFUSALS_MAX: Final = 10_000  # a branch that catches `Cancelled` this often would never stop
-NAMES_MAX: Final = 10  # in a log line or a note
+NAMES_MAX: Final = 10  # the maximum number of step names in a log line or a note
 
 
 @final
@@ -53,7 +53,7 @@ class Cancellation:
         self._causes = causes
         self._stop = stop
         self._branches = cast(LenientBranches, loop.branches)
-        self._repetitions = Repetitions()
+        self._repetitions = Repetitions()  # detects branches that catch `Cancelled` and retry their work
         self.refused: list[LenientOperation] = []  # the operations that got `Cancelled` before they began
         self._delayed_ends: dict[LenientBranch, asyncio.Future[None]] = {}  # the branches that have raised `Cancelled`
         self._has_begun = False
@@ -124,7 +124,8 @@ class Cancellation:
         self._replay.cursor = max(self._replay.cursor, self._journal.cancelling_at)
         for request in self._deliveries.requests:
             self._warn_of_interrupted_cleanup(operation_of(request))
-            if request.operation.kind != "timer" and not request.done():  # a timeout may enclose the compensation
+            # Timers keep running, because a timeout may enclose the compensation.
+            if request.operation.kind != "timer" and not request.done():
                 request.set_exception(self.error())
         # Release the entries that `events_blocked_from` has held back.
         for slot in list(self._journal.undelivered):
@@ -134,7 +135,7 @@ class Cancellation:
         store = self._journal.store
         if store.is_dry or operation.is_timeout or not operation.is_cleanup:
             return
-        # Nothing is lost with a pause that ends its block, such as the backoff of a retry loop.
+        # Interrupting a wait at the end of its block, such as the backoff of a retry loop, skips no work.
         awaits_child = operation.kind == "result"
         if awaits_child or operation.site.precedes_work:
             text = "a cancellation has interrupted compensation or cleanup"
@@ -234,5 +235,5 @@ def _must_learn_of_cancellation(operation: LenientOperation) -> bool:
 
 
 def _is_unaware(branch: LenientBranch) -> bool:
-    """Whether `Cancelled` has yet to be raised in the branch. A branch that awaits another one gets it from there."""
+    """Whether `Cancelled` has yet to be raised in the branch. A branch that awaits a task gets it from that task."""
     return not branch.has_seen_cancel and not isinstance(branch.awaited, asyncio.Task)

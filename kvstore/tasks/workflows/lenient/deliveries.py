@@ -26,6 +26,8 @@ BACKDATED_LEAD: Final = 0.5  # an entry that is backdated to N has the rank N - 
 
 @final
 class LenientDeliveries(Deliveries):
+    """The deliveries of a *lenient* run, whose workflow is not strict and so may have changed since the run began."""
+
     _replay: LenientReplay
 
     def __init__(self, journal: Journal, replay: LenientReplay, branches: LenientBranches) -> None:
@@ -65,7 +67,7 @@ class LenientDeliveries(Deliveries):
 
     @property
     def adoption_limit(self) -> float:
-        """The entry after which no record is adopted for now.
+        """The number of the entry after which no record may be adopted yet, or infinity.
 
         An operation that the cancellation has kept from starting must not take a record of the compensation.
         """
@@ -116,18 +118,18 @@ class LenientDeliveries(Deliveries):
         self.add(request)
 
     def _adopt_equal(self, before: float) -> bool:
-        """Give a record whose turn has come to an equal operation, since new code may have changed the branches."""
-        last_record = self._replay.last_record
-        has_skipped = False  # whether a record from `last_record` on has found no adopter
+        """Let an operation with the same identity adopt a record up to the number `before`. Return whether one did."""
+        last_record_number = self._replay.last_record
+        has_skipped = False  # whether a record from `last_record_number` on has found no adopter
         for key, record in self._replay.unclaimed.items():
             if record.number > before:
                 break
-            is_next = record.number > last_record and not has_skipped
+            is_next = record.number > last_record_number and not has_skipped
             request = self._choose_adopter(record, is_next=is_next)
             if request is not None:
                 self.adopt(request, key)
                 return True
-            if record.number >= last_record:
+            if record.number >= last_record_number:
                 has_skipped = True
         return False
 

@@ -41,7 +41,7 @@ class Unknown:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """`isinstance` and `match` ask for this. They may do so in code that cannot pass an exception on."""
+        """Stop the run without raising. `isinstance` and `match` read this in code that may swallow exceptions."""
         self.__run.stop(UNDECIDED)
         return Unknown
 
@@ -52,11 +52,11 @@ for _name in _SPECIAL_METHODS.split():
 
 @final
 class Guesses:
-    """Gives each step or child without a record the next unclaimed one."""
+    """Guesses that each step or child without a record replaces the next unclaimed record, and gives it that record."""
 
     def __init__(self, replay: LenientReplay) -> None:
         self.verdicts: dict[str, Failure] = {}  # by the identity of the record: the verdict if the guess is right
-        self.is_refuted = False  # the function has come to the step of such a record after all
+        self.is_refuted = False  # the function has called a step that a guess took for replaced
         self._replay = replay
         replay.guess_key = self._guess
 
@@ -92,6 +92,8 @@ class Guesses:
 
 
 class Finding(NamedTuple):
+    """The result of a dry run."""
+
     failure: Failure | None  # why a real attempt would stop
     is_complete: bool  # the dry run has come to the end of the journal
     added: set[str]  # the identities of the steps and children without a record that came before unclaimed records
@@ -109,7 +111,8 @@ async def evaluate_code(start: Callable[[], Awaitable[DryRun]]) -> Finding:
     """Do a dry run, and a second one with guesses if that is undecided. `start` returns a new run on a `DryStore`."""
     run = await start()
     finding = await run.play()
-    if run.replay.reversed_race is not None:  # a guess about the added steps cannot refute that
+    if run.replay.reversed_race is not None:
+        # The new code changes the winner of a past race, which no guess about the added steps can refute.
         return finding
     if finding.is_complete or not finding.added:
         return finding

@@ -31,8 +31,8 @@ class Probe(NamedTuple):
     """The result of a dry run in which the calls without a record end at once. `Probe()` has claimed every record."""
 
     unclaimed_keys: frozenset[str] = frozenset()
-    certain_until: float = inf  # if the dry run had to give up: the last entry that it had delivered
-    taken_at: int = 0  # the journal's newest entry at the time of the dry run
+    certain_until: float = inf  # if the dry run gave up: the number of the last entry that it had delivered
+    taken_at: int = 0  # the number of the journal's newest entry at the time of the dry run
 
     def has_claimed(self, record: JournalEntry) -> bool:
         """Whether the code certainly still makes the record's call."""
@@ -79,7 +79,7 @@ class Insertions:
         return self.probe is not None and self.probe.has_claimed(record)
 
     def ended_after_added_wait(self) -> JournalEntry | None:
-        """Return the record of a call that has ended, but from which an added wait keeps the function.
+        """Return the record of a completed call that the function cannot reach, because an added wait precedes it.
 
         An example is a recorded `charge`, before which new code waits for an approval that has not arrived.
         """
@@ -91,7 +91,7 @@ class Insertions:
         return None
 
     def _first_number_after_added_wait(self) -> float:
-        """Return the first entry that lies behind an added wait, or infinity."""
+        """Return the number of the first entry that comes after an added wait, or infinity."""
         waits = [operation for operation in self._waiting() if operation.is_blocking]
         first_after_wait = min([wait.backdated_to for wait in waits if wait.backdated_to], default=inf)
         if self.probe is None:
@@ -130,7 +130,7 @@ class Insertions:
         self._is_paused = any(self._may_pause_for(operation, stuck_at) for operation in self._backdated_here())
         if self._is_paused:
             for operation in self._waiting():
-                if self._is_added_timeout(operation):  # it limits the added operation
+                if self._is_added_timeout(operation):  # the timeout may enclose the backdated operation
                     replay.backdate(operation)
         return self._is_paused
 
@@ -148,7 +148,10 @@ class Insertions:
             self._replay.backdate(operation)
 
     def _blockers(self, stuck_at: JournalEntry) -> list[LenientOperation]:
-        """Return the operations that may keep the function from the record: those of its branch, or the latest."""
+        """Return the operations that may keep the function from making the record's call.
+
+        These are the new operations in the record's own branch or, if it has none, those that were called last.
+        """
         blockers = []
         for operation in map(operation_of, self._deliveries.adoption_candidates()):
             if self._replay.was_in_progress(operation) or self._replay.may_adopt(operation):

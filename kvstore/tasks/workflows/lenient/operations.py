@@ -1,4 +1,4 @@
-"""What lenient mode knows about an operation, in memory and in the stamps of its entries.
+"""What a *lenient* run, whose workflow is not strict, knows about an operation, in memory and in its entries.
 
 An operation is one call of a step, a child, a sleep or a wait. Its *record* is its first entry in the journal. The
 integers that refer to entries are their numbers, which start at 1, so 0 means none.
@@ -60,7 +60,8 @@ class LenientOperation(Operation):
     # For a call that new code has added
     is_inserted: bool = False  # it runs before operations that were recorded earlier
     backdated_to: int = 0  # its entries are delivered just before the entry with this number
-    # The records that the replay has come to before and after this call. It may have replaced a record between them.
+    # The numbers of the records that the replay reached just before and just after this call. The call may have
+    # replaced a record between the two.
     previous_record: int = 0
     next_record: float = inf
 

@@ -24,9 +24,11 @@ from kvstore.tasks.workflows.lenient.operations import LenientOperation
 @final
 class Repetitions:
     def __init__(self) -> None:
+        """Detects *repetitions*: calls after a cancellation that repeat earlier work or a backoff."""
         self.refusals: Counter[LenientBranch] = Counter()
         self._work: set[tuple[int, str]] = set()  # the call site and the name of each operation that counts as work
-        self._refusals_at_first_sleep: dict[tuple[int, int], int] = {}  # by the branch's id and the call site
+        # By the branch's id and the call site: how often the branch had been refused when it first slept there.
+        self._refusals_at_first_sleep: dict[tuple[int, int], int] = {}
 
     def note_work(self, operation: LenientOperation) -> None:
         self._work.add((operation.site.path, operation.name))
@@ -39,7 +41,7 @@ class Repetitions:
         if operation.kind not in ("sleep", "timer"):
             return False
 
-        # A sleep in a handler is a backoff if the branch was refused since it first slept at this site.
+        # A sleep in a handler is a backoff if a call of the branch has been refused since its first sleep at this site.
         refusals_now = self.refusals[branch]
         refusals_at_first = self._refusals_at_first_sleep.setdefault((branch.id, operation.site.path), refusals_now)
         return refusals_now != refusals_at_first

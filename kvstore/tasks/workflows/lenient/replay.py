@@ -32,39 +32,44 @@ from kvstore.tasks.workflows.replay import Operation, Replay, went_astray
 
 @final
 class LenientReplay(Replay):
-    """The run reports its calls and deliveries through `begin`, `claim` and the `note_` methods."""
+    """The replay of a *lenient* run, whose workflow is not strict and so may have changed since the run began.
+
+    The run reports its calls and deliveries through `begin`, `claim` and the `note_` methods.
+    """
 
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
 
-        # How far the replay has come, as numbers of entries
+        # The progress of the replay. Each of these values is the number of an entry.
         self.last_record = 0  # the newest record whose operation has received an entry, unless that was inserted
         self.cursor = self.last_delivered  # the newest delivered entry of any kind, unless it is backdated
-        self.blocked_at = -1  # `cursor`, when all branches were last blocked; -1 before the first time
+        self.blocked_at = -1  # the value of `cursor` when all branches were last blocked; -1 before the first time
 
         # Inserted operations (insertions.py)
-        self.last_backdated_to = 0  # the entry to which an operation was last backdated
+        self.last_backdated_to = 0  # the number of the entry to which an operation was last backdated
         self._last_backdated_effect = 0  # the newest backdated entry of an effect that no recorded effect follows
         self.early_event: JournalEntry | None = None  # a signal or a child's end that is delivered ahead of its turn
 
         # Stamps (stamps.py): notes in each entry on the calls that were in progress when it was written
-        self.furthest_stamp = Stamp()  # the stamp that tells most about the earlier attempts
+        self.furthest_stamp = Stamp()  # the stamp that was written when the run had come furthest
         self.in_progress: dict[LenientOperation, None] = {}  # the steps, children and values that have no entry yet
         self.signalled: set[int] = set()  # the `short_hash`s of the waits that got a signal in earlier attempts
-        self.newly_signalled: list[int] = []  # those that have got one in this attempt, for the next stamp
+        self.newly_signalled: list[int] = []  # the same for this attempt; they go into the next stamp
 
-        # Evidence for the verdict
-        self.is_verdict_due = False  # a record or an addition has come since the last verdict
+        # Evidence for the *verdict*, the decision whether the changed code may continue the run
+        self.is_verdict_due = False  # a record was loaded or a call was added since the last verdict
         self.just_cancelled: dict[LenientOperation, None] = {}  # cancelled since all branches were last blocked
-        self.reversed_race: Failure | None = None  # a race has got another winner
+        self.reversed_race: Failure | None = None  # set if the replay cancels the winner of a past race
         self.unclaimed_effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
         self._reserved_names: dict[str, int] = defaultdict(int)  # counts the unclaimed records with `reserves_name`
-        self.additions: list[LenientOperation] = []  # steps and children without a record, before unclaimed records
+        # The steps and children without a record that were called while unclaimed records remained.
+        self.additions: list[LenientOperation] = []
         self._awaiting_next_record: list[LenientOperation] = []  # added operations that lack their `next_record`
 
         # Dry runs (dry.py): replays without any effect, which look ahead
         self.guess_key: Callable[[LenientOperation], str | None] = lambda _: None  # picks an operation's record
-        self.harmless_identities: set[str] = set()  # of the additions that a dry run has found to replace nothing
+        # The identities of the additions that a dry run has found to replace no record.
+        self.harmless_identities: set[str] = set()
 
     def _expect(self, entry: JournalEntry) -> None:
         """Add a record to those that the replay should claim."""
@@ -93,8 +98,8 @@ class LenientReplay(Replay):
             if operation.kind == "wait" and operation.short_hash in self.signalled:
                 raise RunStopped(_reversed_race(operation))
             if self.reversed_race is None and self._had_ended(operation):
-                # Operations that ended together may look the same. So the verdict reports this only if records stay
-                # unclaimed.
+                # Two operations that ended at the same time can look like a reversed race too. So the verdict reports
+                # this failure only if records stay unclaimed.
                 self.reversed_race = _reversed_race(operation)
                 self.is_verdict_due = True
         self.just_cancelled.clear()
@@ -162,7 +167,8 @@ class LenientReplay(Replay):
     def _may_replace_record(self, operation: LenientOperation) -> bool:
         if self.has_effects_ahead or self._reserved_names[operation.name]:
             return True
-        # Compensation is suspect ahead of any record: the replay has raised where the earlier attempt went on.
+        # A call in an exception handler is suspect if a record of any kind lies ahead, because the replay may have
+        # raised where the earlier attempt continued normally.
         return operation.is_handling_error and _last_number(self.unclaimed) > operation.previous_record
 
     def claim(self, operation: Operation, key: str) -> None:

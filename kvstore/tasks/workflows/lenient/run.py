@@ -1,4 +1,4 @@
-"""A run of a workflow that is not strict.
+"""A *lenient* run: a run of a workflow that is not strict, whose code may change while the run is in progress.
 
 This class connects the parts of the mode: cancellation.py raises `Cancelled`, insertions.py and sleeps.py fit changed
 code into the run's past, and verdicts.py and dry.py stop a replay that would repeat an effect.
@@ -7,8 +7,8 @@ Terms:
 
 - An *operation* is one call of a step, a child, a sleep or a wait. It *requests* its journal entries.
 - A *branch* is an asyncio task of the run. The *root* is the branch of the workflow's function.
-- A replayed operation *claims* its *record*, the first entry that an earlier attempt wrote for it. A replay *goes
-  astray* if a new step replaces a record.
+- A replayed operation *claims* its *record*, the first entry that an earlier attempt wrote for it. A replay
+  *diverges* if a new step replaces a record. Messages call that "going astray". The check for it is the *verdict*.
 - Entries are delivered by their *rank*, which is normally their number. An operation that new code has inserted
   before entry N is *backdated* to N, and its entries have the rank N - 0.5. Infinity means that no entry is next.
 - A *dry run* replays a copy of the journal without any effect, and invents the missing entries. A *probe* is a dry run
@@ -47,7 +47,7 @@ from kvstore.tasks.workflows.store import DryStore
 
 log = Logger(__name__)
 
-NAMES_MAX: Final = 10  # in a log line
+NAMES_MAX: Final = 10  # the maximum number of step names in a log line
 PROBE_ROUNDS: Final = 200  # a probe gives up after this many rounds of invented entries without a claim
 
 
@@ -74,13 +74,13 @@ class LenientRun(Run):
         self._is_probe = False
 
     def _expect_more(self) -> None:
-        self._insertions.probe = None  # it has not seen the new records
+        self._insertions.probe = None  # the last probe has not seen the new records
         self._stamps.read()
         super()._expect_more()
 
     def release(self) -> None:
         super().release()
-        if not hasattr(self, "journal"):  # `Run.release` deletes that only if nothing is running any more
+        if not hasattr(self, "journal"):  # `Run.release` deletes the journal only if nothing is running any more
             del self._cancellation, self._insertions, self._stamps
 
     # Operations
@@ -96,7 +96,7 @@ class LenientRun(Run):
         if kind == Kind.SLEEP and operation.is_asyncio_sleep:  # version 0.3 finds this record by its line's text
             entry.data = operation.site.text_digest
         elif kind == Kind.WAIT and self._is_probe:
-            entry.kind = Kind.VALUE  # stands for the signal of an added wait
+            entry.kind = Kind.VALUE  # a probe skips an added wait by pretending that its signal has arrived
         return entry
 
     def note_sleep(self, operation: Operation, wait_ms: int, /) -> None:
@@ -139,7 +139,7 @@ class LenientRun(Run):
         if operation.is_handling_error and self.replay.unclaimed:
             error = sys.exception()
             if error is not None:
-                operation.handled_error = repr(error)  # for the message, if the replay goes astray
+                operation.handled_error = repr(error)  # for the error message, if the replay diverges
 
         self._cancellation.admit(operation)
         if self._is_added_to_past(operation):
@@ -176,7 +176,7 @@ class LenientRun(Run):
         return suspension
 
     def _log_unused_records(self, *, is_finished: bool) -> None:
-        """Log the steps that the code has lost, with the new ones. A step that was renamed and moved is in both."""
+        """Log the recorded steps that the code no longer calls, and the new steps. A renamed step may be in both."""
         journal = self.journal
         # During a deploy, the older code does not come to the steps that the newer code has inserted.
         unused = {
@@ -209,13 +209,14 @@ class LenientRun(Run):
         return not any(_is_added(operation_of(request)) for request in self.deliveries.requests)
 
     async def _deliver_all(self) -> None:
-        """Deliver all entries, and raise `RunStopped` before any action starts in a replay that goes astray."""
+        """Deliver all entries. If the replay diverges, raise `RunStopped` before any step or write starts."""
         while True:
             await super()._deliver_all()
             if not self._needs_verdict():
                 return
             self.replay.is_verdict_due = False
-            # Assume the worst: that no further record is claimed. Only if that fails is a dry run needed.
+            # First assume the worst case, in which no further record is claimed. A dry run is needed only if the replay
+            # would diverge in that case.
             may_go_astray = verdict_on(self.replay, is_complete=True) is not None
             if may_go_astray:
                 failure = await self._look_ahead()
@@ -240,7 +241,7 @@ class LenientRun(Run):
         if cancellation.spread():
             return True
 
-        # A signal must not go to a branch that the function has left behind.
+        # Once the function has ended, its remaining branches must not consume signals.
         events_blocked_from = ALL_EVENTS if self.root.done() else cancellation.events_blocked_from
         rank = self.deliveries.select_next(events_blocked_from)
         if self.replay.unclaimed and await self._probe_or_adopt_sleep(rank):
@@ -265,8 +266,8 @@ class LenientRun(Run):
 
     def _is_cancelled_before(self, rank: float) -> bool:
         """Whether the turn of the CANCELLING entry has come."""
-        cancelling = self.journal.cancelling_at  # the entry's number, or 0 if there is none
-        if not cancelling or cancelling >= rank:
+        cancelling_number = self.journal.cancelling_at  # the entry's number, or 0 if there is none
+        if not cancelling_number or cancelling_number >= rank:
             return False
         return not self.is_finished and self._cancellation.may_begin
 
@@ -297,7 +298,8 @@ class LenientRun(Run):
             return False
         insertions = self._insertions
         before = min(rank, self.deliveries.adoption_limit)
-        # A branch that the function has left behind gets no signal, so its wait would hold the run for ever.
+        # Once the function has ended, its remaining branches get no signals, so a pause for their waits would never
+        # end.
         stuck_at = None
         if not self.root.done() and insertions.would_skip_record(before):
             stuck_at = insertions.stuck_at(before)
@@ -316,7 +318,10 @@ class LenientRun(Run):
             actions.start_ready(self._may_start)
 
     def _refuse_cancellation_in_past(self) -> None:
-        """`Cancelled` at an added wait would skip the compensation of what the run has done behind that wait."""
+        """Fail the run if it would be cancelled at a wait that new code has added before completed calls.
+
+        Raising `Cancelled` at that wait would skip the compensation of those calls.
+        """
         if self._is_probe or self.root.done():
             return
         record = self._insertions.ended_after_added_wait()
@@ -416,7 +421,8 @@ class LenientRun(Run):
             await self._advance_dry()
             if self.root.done() and not self.root.cancelled():
                 error = self.root.exception()
-            # Code that checks types without asking the object raises TypeError for an unknown result.
+            # An `Unknown` result normally stops the dry run when it is used. But code that checks its type directly, as
+            # C functions do, raises TypeError instead.
             may_have_used_unknown = isinstance(error, TypeError) and replay.added_identities
             is_complete = self._has_claimed_all and not may_have_used_unknown
         except RunStopped as stopped:

@@ -13,7 +13,7 @@ class Site(NamedTuple):
     """A place in the user's code, with the calls that have led there."""
 
     path: int = 0  # a hash of the calls, which is valid only in this process
-    calls: tuple[Line, ...] = ()  # from the innermost
+    calls: tuple[Line, ...] = ()  # the call stack, with the innermost call first
     is_exiting: bool = False  # one of the calls exits a context manager
 
     @property

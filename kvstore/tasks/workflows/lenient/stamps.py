@@ -21,7 +21,7 @@ from kvstore.tasks.workflows.lenient.operations import LenientOperation, Stamp, 
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 IN_PROGRESS_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
-SIGNALLED_MAX: Final = 16  # further waits go into the next stamp
+SIGNALLED_MAX: Final = 16  # the maximum number of signalled waits in a stamp; the others go into the next stamp
 
 
 @final
@@ -30,11 +30,13 @@ class Stamps:
         self._journal = journal
         self._replay = replay
         self._deliveries = deliveries
-        self._last_unstamped = 0  # the newest entry without a stamp, as version 0.3 and strict code write them
-        self._is_suspension_evidence = False  # the newest record has a stamp, and is not backdated
+        # The number of the newest entry without such a stamp. Version 0.3 and strict workflows write those entries.
+        self._last_unstamped = 0
+        # The last suspension counts as evidence only if the newest record has a stamp and is not backdated.
+        self._is_suspension_evidence = False
 
     def read(self) -> None:
-        """Pass what the stamps of earlier attempts tell on to the replay."""
+        """Read the stamps of earlier attempts, and store their evidence in the replay."""
         for entry in self._journal.newly_loaded:
             if entry.kind == Kind.CANCELLING or entry.key == NOTE:
                 continue
@@ -96,7 +98,8 @@ class Stamps:
     def seen_at_hand_over(self) -> int:
         """Return the `Suspension.seen` for a stopping worker, which leaves steps that it has not started.
 
-        It lies no later than their calls, so that `is_new` on the next worker does not take them for added steps.
+        This entry number is no later than the calls of those steps, so that `is_new` on the next worker does not
+        mistake them for added steps.
         """
         first_call_at = next((call.called_after for call in self._replay.in_progress), self._replay.cursor)
         has_records = any(operation_of(request).has_entry for request in self._deliveries.requests)

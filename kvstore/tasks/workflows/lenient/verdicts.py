@@ -1,14 +1,16 @@
-"""Tells whether a replay with changed code *goes astray*: whether it would repeat an effect or reverse a race.
+"""Decides whether a replay with changed code *diverges*: whether it would repeat an effect or reverse a race.
 
 A replayed call claims its record in the journal. A step that finds no record although further records lie ahead is an
 *addition*. Either new code has really added it, or it replaces a recorded step and would repeat its effect. The
 difference is whether the replay still claims the records that come next. With the journal `reserve, charge, ship`:
 
     reserve, audit, charge, ship    all records are claimed, so `audit` was added
-    reserve, bill, ship             `charge` stays unclaimed where `bill` is called, so the replay goes astray
+    reserve, bill, ship             `charge` stays unclaimed where `bill` is called, so the replay diverges
 
-Code that skips a recorded call gets ahead of its time, and may win a race that it had lost. So such a replay also goes
-astray if it cancels an operation that had ended, such as a timeout that had fired.
+Code that skips a recorded call reaches its next calls earlier than the old code did, and may win a race that it had
+lost. So a replay also diverges if it cancels an operation that had ended, such as a timeout that had fired.
+
+Error messages say that a diverging replay "went astray".
 """
 
 from kvstore.pb.tasks_pb2 import JournalEntry

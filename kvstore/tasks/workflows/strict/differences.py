@@ -1,7 +1,8 @@
 """Finds out whether a strict replay differs from the earlier attempts, and describes how.
 
 A *record* is the journal entry that an earlier attempt wrote for a call. A *stamp* in an entry holds a *fingerprint*,
-which is a hash of the run's state at that time. A replay that differs from either *goes astray*.
+which is a hash of the run's state at that time. A replay that differs from either fails with the message that it "went
+astray". *Lenient* code is a version of the workflow without `strict=True`.
 """
 
 from dataclasses import dataclass

@@ -6,6 +6,8 @@ latest fingerprint. So a replay also notices changes that leave no record unclai
 
 A failed run can be *resumed*, at the entry `rewinds.last_at`. It then forgets its failure and does not compensate
 again, so it need not match the stamps and records from that part of the journal, the *aftermath*.
+
+*Lenient* code is a version of the workflow without `strict=True`. Its entries have no fingerprints.
 """
 
 from heapq import heappop, heappush
@@ -22,9 +24,9 @@ _STAMPED: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}  # a patch is writt
 
 
 class Stamp(NamedTuple):
-    seen: int = 0  # the newest entry when the fingerprint was taken
+    seen: int = 0  # the number of the newest entry when the fingerprint was taken
     fingerprint: int = NO_FINGERPRINT
-    called_after: int = 0  # the newest delivered entry when the entry's operation was called
+    called_after: int = 0  # the number of the newest delivered entry when the stamped operation was called
     is_handling_error: int = 0  # 1 if the operation was called while an exception was being handled
 
     @staticmethod
@@ -37,8 +39,8 @@ class Stamp(NamedTuple):
 class StrictReplay(Replay):
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
-        self._stamps: list[Stamp] = []  # a heap of those that the replay has not come to
-        self.unverified_until = 0  # the newest record, if it has no fingerprint that counts; otherwise 0
+        self._stamps: list[Stamp] = []  # a heap of the stamps that the replay has not reached yet
+        self.unverified_until = 0  # the number of the newest record if it has no valid fingerprint; otherwise 0
         self.follows_lenient_code = False  # lenient code has written the newest record
 
     def expect_more(self) -> None:
@@ -110,7 +112,7 @@ class StrictReplay(Replay):
         return numbers
 
     def _intact_until(self, compensation: set[int]) -> int:
-        """Return the entry before which a resumed run comes to the same states as before its failure."""
+        """Return the entry number before which a resumed run passes through the same states as before its failure."""
         journal = self._journal
         removed = compensation.union(journal.rewinds.forgotten, journal.rewinds.aftermath)
         until = min([journal.rewinds.last_at, *removed])
@@ -121,7 +123,8 @@ class StrictReplay(Replay):
         return until
 
     def _expect(self, entry: JournalEntry) -> None:
-        # Code without the call does the same as a patch that is False or retired.
+        # Only a patch that was True must be claimed. If it was False or retired, code without the `patched` call
+        # behaves the same.
         if entry.kind != Kind.PATCH or entry.data == b"true":
             super()._expect(entry)
 

@@ -4,8 +4,9 @@ When the turn of the CANCEL entry comes, the function's task is cancelled, and a
 delivery, the replay is compared with the journal (differences.py). Actions start only when nothing is left to deliver,
 so a replay that differs has no effect.
 
-For that comparison, each entry has a *stamp* with a *fingerprint*, a hash of the run's state. Entries that lenient code
-has written have none, and make that part of the past *unverified*. Infinity as an entry's number means no entry.
+For that comparison, each entry has a *stamp* with a *fingerprint*, a hash of the run's state. *Lenient* code, a version
+of the workflow without `strict=True`, writes no fingerprints, so its part of the past is *unverified*. Infinity as an
+entry's number means no entry.
 """
 
 from contextvars import copy_context
@@ -37,14 +38,14 @@ class StrictRun(Run):
         self.replay = StrictReplay(self.journal)
         self.deliveries = StrictDeliveries(self.journal, self.replay)
         self._differences = Differences(self.journal, self.replay, self.deliveries, self.loop.branches)
-        self._stamp = Stamp()  # of the last moment at which nothing was left to deliver
+        self._stamp = Stamp()  # the run's state at the last moment at which nothing was left to deliver
         self._starting_children: list[EntryRequest] = []
         self._is_cancelling_children = False
-        # In a past without fingerprints, the replay has always waited for exactly one recorded call.
+        # Whether the replay has waited for exactly one recorded call at each point of the unverified past.
         self._is_past_sequential = True
 
     def _expect_more(self) -> None:
-        self._stamp = Stamp()  # another worker's copy of the run may be beyond it
+        self._stamp = Stamp()  # another worker may have advanced the run since the last stamp was taken
         super()._expect_more()
 
     def release(self) -> None:
@@ -69,7 +70,7 @@ class StrictRun(Run):
             return Verdict("undecided", reason)
         return Verdict("ok")
 
-    # The past is read-only
+    # Comparing the replay with the journal
 
     def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         entry = super().entry(operation, kind, **fields)
@@ -123,12 +124,15 @@ class StrictRun(Run):
         return True
 
     def _next_number(self) -> float:
-        # A signal must not go to a branch that the function has left behind.
+        # Once the function has ended, its remaining branches must not consume signals.
         events_blocked_from = ALL_EVENTS if self.root.done() else inf
         return min(self.deliveries.select_next(events_blocked_from), self._pending_cancel_number)
 
     async def _await_stragglers(self) -> float:
-        """Return the next entry once the replay agrees with the journal. Raises `RunStopped` if it will not."""
+        """Give branches that poll or await a thread time to catch up with the journal.
+
+        Returns the next entry's number once the replay agrees with the journal. Raises `RunStopped` if it does not.
+        """
         deadline = self.loop.host.time() + STRAGGLER_SECONDS
         while True:
             number = self._next_number()
@@ -168,7 +172,9 @@ class StrictRun(Run):
             await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
 
         if self._is_handing_over and self.replay.follows_lenient_code:
-            suspension.seen = self.journal.suspended_at  # the steps that it leaves have no record
+            # The steps that this worker leaves unstarted have no record. With a newer `seen`, the next worker would
+            # mistake them for calls that new code has added.
+            suspension.seen = self.journal.suspended_at
         return suspension
 
     def _has_unstamped_progress(self) -> bool:
