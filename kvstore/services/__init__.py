@@ -69,8 +69,10 @@ class Services:
 def register(rpc: RpcServer, server: KvServer) -> Services:
     """Add all services to an RPC server that has not started yet."""
     rpc.refusal = partial(_refusal, server)
+    # While this member is stalled, leaderless or slow, its callers may be sent to other members.
     rpc.diversion = FitnessDiversion(server)
-    rpc.declares = METHODS.__contains__  # whether a method has declared who may call it
+    # The RPC server uses this to check that every method has an access rule.
+    rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)
 

@@ -151,9 +151,9 @@ class AuthService(AuthServicer):
         return pb.AuthUserChangePasswordResponse(header=header)
 
     async def _check_current_password(self, name: str, new_password: str, context: Any) -> Identity:
-        """Demand the current password of all but root, so that a stolen token cannot take over an account.
+        """Require the current password unless the caller is root, so that a stolen token cannot seize an account.
 
-        Returns the caller at the auth revision of this check, so that apply notices a later change.
+        Returns the caller's identity with the auth revision of this check, so that apply notices a later change.
         """
         auth = self._server.auth
         current_password = unquote(ContextCaller(context).text(CURRENT_PASSWORD))

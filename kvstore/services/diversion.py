@@ -1,10 +1,14 @@
-"""Sends clients to other members while this one is unfit. There are three such conditions (raft/fitness/rule.py).
+"""Diverts clients, which means refusing their calls with an error that makes them try another member.
 
-    stalled      The others are known to work. Every call and stream that needs the cluster gets Unavailable.
-    leaderless   The others may be no better off, so callers wait, as in etcd. Only those with the metadata `hasleader`
-                 (etcd's WithRequireLeader) get "no leader". Their new calls get it even during an election.
+A member diverts clients while it is *unfit*, that is, in one of three conditions (raft/fitness/rule.py):
+
+    stalled      This member makes no progress, but the other members are known to work. Every call and stream that
+                 needs the cluster gets Unavailable.
+    leaderless   The other members may have no leader either, so callers wait, as in etcd. Only callers with the
+                 metadata `hasleader` (etcd's WithRequireLeader) get the error "no leader". Their new calls get that
+                 error even during an election.
     slow         Callers are served, since they may know no other member. The streams of etcd's Go client are closed
-                 once, since it resumes them at its next endpoint, or else here.
+                 once. That client resumes them at its next endpoint, or at this member if it has no other endpoint.
 
 A caller with the metadata FAILOVER can go elsewhere, so it is refused in all three conditions.
 """
@@ -30,14 +34,15 @@ STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, wh
 GO_CLIENT: Final = "client-api-version"  # the metadata that etcd's Go client sends with each call
 RANGE: Final = "/etcdserverpb.KV/Range"
 
-# Prefixes of the methods with which an operator inspects and repairs a member. A login needs the cluster.
+# Prefixes of the methods with which an operator inspects and repairs a member. These calls are never diverted. The Auth
+# service is not among them, because a login needs the cluster.
 OPERATOR_METHODS: Final = (
     "/etcdserverpb.Cluster/",
     "/etcdserverpb.Maintenance/",
     "/kvstore.v1.Peers/",
     "/grpc.",
 )
-# The streams that wait for events. The others have what they need, and are left to finish.
+# The streams that wait for events. All other streams can finish without the cluster, so they are left open.
 ENDLESS_STREAMS: Final = frozenset(
     (
         "/etcdserverpb.Watch/Watch",
@@ -55,8 +60,9 @@ Close = Callable[[KvError], None]
 class FitnessDiversion:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._is_fit = True  # at the last fitness check
-        self._has_started = False  # this member has been ready and made progress; until then its callers wait for it
+        self._is_fit = True  # the result of the last fitness check
+        # Whether this member has ever been ready and made progress. Until then, a stall counts as part of the startup.
+        self._has_started = False
         self._streams: dict[object, tuple[str, Caller, Close]] = {}
         server.node.on_fitness.append(self._fitness_checked)
 
@@ -74,7 +80,7 @@ class FitnessDiversion:
         if self._diverts(fitness.condition, caller) and not self._may_stay(method, caller, request):
             if caller.text(GO_CLIENT):
                 return GO_DIVERTED
-            # Not "no leader", at which etcd's clients give a watch up instead of resuming it elsewhere.
+            # The error must not be "no leader", which makes etcd's clients abandon a watch instead of resuming it.
             return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {fitness.problem}")
 
         is_leaderless = fitness.condition is Condition.LEADERLESS or not server.has_leader

@@ -28,7 +28,8 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
     A separate task does the closing, because this generator is suspended while the transport waits for the client.
     """
     now = asyncio.get_running_loop().time
-    unread_since = math.inf  # when the client was given the part that it has yet to take; inf if there is none
+    # When the part that the client has not read yet was yielded. This is infinite while no part is unread.
+    unread_since = math.inf
     abandon_reason = ""  # empty while the download may go on
 
     async def close_when_stalled() -> None:

@@ -112,6 +112,7 @@ class KeepAliveHandler:
         self._stream.send([header + self._encode_response(id_, ttls[index]) for index, id_ in enumerate(ids)])
         if self._pending_batches:
             return
+        # No other response is pending, so send this one without waiting to batch it.
         self._stream.hurry()
         if self._half_closed:
             self._stream.close()

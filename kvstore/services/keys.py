@@ -162,7 +162,7 @@ async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, me
             is_live = view.get_unexpired(key) is not None
             if is_live and name and topic_prefix(key):
                 names.append(name)
-            # Continue at the next key. Once a topic has shown a live key, skip all its other keys.
+            # Continue at the next key. Once an unexpired key of a topic has been found, skip the topic's other keys.
             start = key + b"\0"
             if is_live and slash:
                 start = schema.after(TOPIC_KEYS + name + slash)

@@ -3,9 +3,9 @@
 Each request is validated, but goes to the log as the bytes that the client sent. A response is the member's header
 followed by a body that apply or the store has already encoded.
 
-    Put, DeleteRange, Txn, Compact -> writes.py, all of the list          -> header + body of the result
+    Put, DeleteRange, Txn, Compact -> writes.py proposes the whole list   -> header + body of the result
     Range, Txn of ranges only      -> one read barrier for the whole list -> header + body from the store
-        serializable               -> at once, from what this member has
+        serializable               -> at once, from this member's current state
         with max-staleness         -> at once if this member is recent enough, else after a barrier
 
 A small read is served at once. A read that may be long gets a task, which reads a fixed view in slices. The revision in
@@ -74,7 +74,7 @@ _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
 
 
 def is_serializable(request: TxnRequest) -> bool:
-    """Whether the txn asks to be answered without a barrier. Unlike in etcd, one without operations does not."""
+    """Whether the txn asks to be served without a read barrier. Unlike in etcd, an empty txn needs the barrier."""
     ops = [*request.success, *request.failure]
     return bool(ops) and all(op.request_range.serializable for op in ops)
 
@@ -244,7 +244,8 @@ class KvService:
         header = self._server.header(store.current_revision)
         has_auth = store.auth.enabled
         started = Histogram.now()
-        answered = 0  # the latency of the reads that succeed in this call is recorded in one step
+        # Count the reads that succeed in this call, so that their latency can be recorded in one step.
+        answered = 0
         prefetched: dict[bytes, bytes | None] = {}
         prefetched_until = 0
         large_bytes = 0

@@ -42,11 +42,12 @@ from kvstore.state.tasks.admission.permissions import refuse_controlling_worker
 from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
-STORE_PARTS: Final = 4  # where prefixes have quotas, leases may take 1/STORE_PARTS of the store
+# If any prefix has a quota, leases may take only 1/STORE_PARTS of the storage quota.
+STORE_PARTS: Final = 4
 LISTED_MAX: Final = 4000  # leases encoded in one step
 UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
-_LEASE_TAG: Final = b"\x12"  # of LeaseLeasesResponse.leases
-_ID_TAG: Final = b"\x08"  # of LeaseStatus.ID
+_LEASE_TAG: Final = b"\x12"  # the protobuf tag of LeaseLeasesResponse.leases
+_ID_TAG: Final = b"\x08"  # the protobuf tag of LeaseStatus.ID
 
 
 @final
@@ -105,7 +106,7 @@ class LeaseService:
 
     @property
     def _sharing_threshold(self) -> int:
-        """The number of leases from which each user is limited to a share.
+        """The total number of leases at which each user becomes limited to a share of that total.
 
         Prefix quotas do not count leases. Where there are such quotas, leases therefore get only a part of the store.
         """
@@ -207,7 +208,8 @@ class LeaseService:
         if readable_count == len(ids):
             return visible  # this user could list all leases through etcd's LeaseLeases anyway
 
-        # A lease without keys may be anybody's, and any user who knows its id can revoke it. So hide those.
+        # A lease without keys may belong to any user, and whoever knows its id can revoke it. So such leases are
+        # hidden, unless they belong to a worker.
         workers = self._server.tasks.ledger.workers
         in_use = []
         for id_ in visible:

@@ -50,7 +50,9 @@ def origin_of(context: Any) -> Origin:
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(LEADER_WANTED, None)
     metadata.pop(IDEMPOTENCY_KEY, None)  # one idempotency key cannot cover several inner requests
-    metadata[STAYS] = "true"  # a Lock call that failed here could not delete its key, which would block the others
+    # Inner calls must be served even while this member sends its clients elsewhere. Otherwise a failed Lock call could
+    # not delete its key, and that key would block the other contenders.
+    metadata[STAYS] = "true"
     return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name, is_inner=True)
 
 
@@ -62,7 +64,7 @@ class InnerClient:
         self._methods = methods
         self._origin = origin_of(context)  # the only source of identity for inner requests
         # Inner requests use a delegated token, since a call may wait for longer than the client's token is valid.
-        # The token is valid only as long as its login is referenced, which is why the pair is kept in an attribute.
+        # `_delegated` holds the token and its login, because the token is valid only while the login is referenced.
         self._delegated = None if auth is None else auth.delegate(LocalCall(b"", self._origin))
         if self._delegated is not None:
             token, _ = self._delegated

@@ -48,7 +48,8 @@ class MaintenanceService(MaintenanceServicer):
         )
 
     async def HashKV(self, request: pb.HashKVRequest, context: Any) -> pb.HashKVResponse:
-        if request.revision > self._server.store.current_revision:  # another member may have acknowledged it
+        # Another member may already have acknowledged the requested revision, so try to catch up first.
+        if request.revision > self._server.store.current_revision:
             await try_linearizable(self._server)
         with await comparable_view(self._server.store) as view:
             with HASHES_BY_REVISION.time():
@@ -73,7 +74,8 @@ class MaintenanceService(MaintenanceServicer):
         if request.action != pb.AlarmRequest.GET:
             await check_root(self._server, context)
         response = await self._server.alarms.answer(request)
-        if request.action == pb.AlarmRequest.GET:  # the answer has passed the read barrier
+        # A GET is authorised only now, because `answer` has passed the read barrier and the permissions are current.
+        if request.action == pb.AlarmRequest.GET:
             check(self._server.auth.table.refuse_user(identify(self._server, context)))
         response.header.CopyFrom(self._header())
         return response

@@ -27,7 +27,10 @@ def check(refused: KvError | None) -> None:
 
 
 def check_unchanged(server: KvServer, table: AuthTable) -> None:
-    """Raise KvError if the permissions have changed, and so may hide what a list has found. Clients then retry."""
+    """Raise KvError if the permissions have changed since `table` was read, which makes the client retry.
+
+    Call this after building a list, because the new permissions may hide some of its items.
+    """
     if server.store.auth is not table:
         raise AUTH_OLD_REVISION.fresh()
 
@@ -61,7 +64,7 @@ def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | N
 
 
 async def queue_readers(server: KvServer) -> list[str]:
-    """Return the first users who may read a task queue without being allowed to write it."""
+    """Return the names of up to READERS_MAX users who may read a task queue, but may not write to it."""
     table = server.auth.table
     budget = server.store.budget()
     readers = list[str]()

@@ -19,7 +19,8 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.calls import parsed
 
-_KEY_TAG: Final = b"\x0a"  # of the fields of PutRequest
+# The protobuf tags of the fields of PutRequest.
+_KEY_TAG: Final = b"\x0a"
 _VALUE_TAG: Final = b"\x12"
 
 BAD_LISTS: Final = KvError(

@@ -17,7 +17,7 @@ from kvstore.state.checks import check_range
 
 # Maximum number of chunks read concurrently. The memory budget does not count a chunk while it is being read.
 READS_MAX: Final = 8
-_RANGE_RESPONSE_TAG: Final = b"\x0a"  # of RangeStreamResponse.range_response
+_RANGE_RESPONSE_TAG: Final = b"\x0a"  # the protobuf tag of RangeStreamResponse.range_response
 
 
 @final

@@ -1,7 +1,8 @@
 """etcdserverpb.Watch: connects clients' streams to the watch hub, and runs its two background tasks.
 
-One task sends past events to watchers that are behind, a slice for each, as long as their streams accept more. The hub
-or a drained stream wakes it. The other task tells the hub the time for its progress notifications.
+One task sends past events to the watchers that are behind. It sends each watcher a limited batch in turn, as long as
+the watcher's stream has room. The hub or a drained stream wakes this task. The other task passes the current time to
+the hub, which needs it for progress notifications.
 """
 
 import asyncio
@@ -110,7 +111,7 @@ class WatchHandler:
             self._authorizing = asyncio.create_task(self._authorize_pending())
 
     async def _authorize_pending(self) -> None:
-        """Handle the pending messages in order, each by the permissions that were acknowledged before it arrived."""
+        """Handle the pending messages in order, after applying the permission changes acknowledged before them."""
         while self._pending:
             messages = self._pending
             self._pending = []

@@ -16,7 +16,8 @@ looks for its receipt first and stores one afterwards.
 
 Terms that apply uses throughout:
 
-    (member, boot, sequence)   identifies a request: who received it, in which run of its process, and as which number
+    (member, boot, sequence)   identifies a request: the member that received it, the run of that member's process,
+                               and the request's number within that run
     origins                    for each revision of an entry, which request created it; the history shows them
     responds                   whether the body of the response must be built
     budget                     a time slice; when it is spent, apply pauses so that the event loop can serve others
@@ -215,7 +216,7 @@ class Applier:
         """Apply an entry of requests. Returns (sequence number, result) for those that this member has received."""
         origins: list[bytes] = []
         results: list[tuple[int, Result]] | None = None
-        # A run is a series of simple puts from one member. There are none if the entry does not suit the shortcut.
+        # A run is a series of simple puts from one member. The list is empty if the entry needs the general path.
         runs = [] if self._alarms else shortcuts.runs_to_apply(group, entry.data)
         if runs:
             self._begin_entry(group, time_of(entry.data))
@@ -243,7 +244,7 @@ class Applier:
         budget = group.budget()
         own_member, own_boot = self._own
         previous_member = _NO_MEMBER
-        newest_applied = (0, 0)  # the newest (boot, sequence) of that member
+        newest_applied = (0, 0)  # the (boot, sequence) of the newest applied request of `previous_member`
         requests = batch.requests[:]
         for position, request in enumerate(requests):
             if position % READ_AHEAD == 0:
@@ -348,7 +349,8 @@ class Applier:
             return refused
 
         who = Identity(request.user, request.auth_revision)
-        # These responses hold no values, and the name that they were for may now be another team's.
+        # The responses to these commands hold no values, so the queue's permissions are not checked again. That check
+        # could wrongly fail, because the id or name may belong to another team's task or schedule by now.
         if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= LEVEL_TASK_INDEX:
             return group.auth.table.refuse_stale(who)
         return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
@@ -383,7 +385,10 @@ class Applier:
         return result
 
     def _refuse_for_alarms(self, group: WriteGroup, request: Request, txn: AnyTxn | None) -> KvError | None:
-        """Return the error of an active alarm. A full store still takes what drains it, and repeated completions."""
+        """Return the error with which an active alarm refuses the request, or None.
+
+        A full store still accepts the requests that consumers need to drain their backlog, and repeated completions.
+        """
         refused = alarms.refusal(self._alarms, request, txn)
         if refused is None or refused != errors.NO_SPACE:
             return refused

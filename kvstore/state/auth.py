@@ -117,14 +117,15 @@ def refuse_at_once(table: AuthTable, who: Identity, request: Request, txn: AnyTx
 
 
 async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
-    """Return why the request is forbidden, or None. Call this only while authentication is on. Works in slices."""
+    """Return why the request is forbidden, or None. Call this only while authentication is on."""
     table = group.auth.table
     who = Identity(request.user, request.auth_revision)
     op = request.WhichOneof("op")
     if op is None:
         return None  # a request type from a newer version; applying it will stop this member
     if op == "auth_user_change_password" and _is_own_password(group, request):
-        # The member has checked the current password at this auth revision. If root has reset it since, that stands.
+        # The member has checked the current password at the request's auth revision. Refuse the request if that
+        # revision is stale, so that it cannot overwrite a password that root has reset since.
         return table.refuse_stale(who)
 
     refused = refuse_at_once(table, who, request, txn)

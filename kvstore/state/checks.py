@@ -200,7 +200,8 @@ def written_key(op: AnyOp) -> bytes:
 
 def _check_keys_op(op: KeysOp, kind: str) -> None:
     if kind == "request_signal":
-        # Apply repeats this check, and must not depend on the Unicode tables of a member's Python.
+        # Only the name's length is checked, not whether it is printable. Apply repeats this check, and must not depend
+        # on the Unicode tables of a member's Python.
         if not 0 < len(op.request_signal.name.encode()) <= SIGNAL_NAME_BYTES_MAX:
             raise BAD_SIGNAL.fresh()
     elif not single_key(op):
@@ -208,7 +209,7 @@ def _check_keys_op(op: KeysOp, kind: str) -> None:
     elif kind == "request_increment":
         _check_increment(op.request_increment)
     elif kind == "request_expire":
-        # Exactly one of the two must be given.
+        # Exactly one of `persist` and `ttl_ms` must be given.
         if op.request_expire.persist == bool(op.request_expire.ttl_ms):
             raise TTL_AND_PERSIST.fresh()
         if op.request_expire.ttl_ms:

@@ -65,7 +65,9 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
     while not scan.done:
         for row, kv in scan.rows(chunk_keys):
             if allowance is not None:
-                allowance.charge(keys=1, size=len(kv))  # key by key, since chunk sizes may differ between members
+                # Charge each key separately. Chunk sizes may differ between members, but all members must reach the
+                # limit at the same key.
+                allowance.charge(keys=1, size=len(kv))
             # Skip expired keys. A row's name is a one-byte prefix followed by the key.
             if expired_until and reader.deadline_of(row[1:], kv) <= expired_until:
                 continue

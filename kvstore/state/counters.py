@@ -14,7 +14,7 @@ from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint
 
-_VALUE_TAG: Final = b"\x10"  # of IncrementResponse.value
+_VALUE_TAG: Final = b"\x10"  # the protobuf tag of IncrementResponse.value
 _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1
 _UINT64_MASK: Final = (1 << 64) - 1

@@ -73,7 +73,8 @@ def advanced_subscription(group: WriteGroup, ops: list[AnyOp]) -> Subscription |
     put = ops[0].request_put
     if not is_progress(group.store.quotas, group.feature_level, put):
         return None
-    # Take the whole key as a name. That finds `mail` for its offset, but not for its lock `mail/1f3a`.
+    # Use the whole key as the subscription's name. The offset key `mail` then matches a subscription, but the lock key
+    # `mail/1f3a` does not.
     name = put.key.removeprefix(SUBSCRIPTION_KEYS).decode()
     subscription = group.store.quotas.subscriptions().get(SUBSCRIPTION_QUEUE + name)
     if subscription is not None and _moves_forward(group, put):

@@ -23,7 +23,7 @@ EXPIRED_BYTES_MAX: Final = 4 << 20
 _CHUNK: Final = 64
 _EXISTS: Final = b"\x10\x01"  # `exists = true` in an ExpireResponse or a TimeToLiveResponse
 _MISSING: Final = b""  # the body of both responses for a key that does not exist
-_TTL_TAG: Final = b"\x18"  # of the remaining time in a TimeToLiveResponse
+_TTL_TAG: Final = b"\x18"  # the protobuf tag of the remaining time in a TimeToLiveResponse
 
 
 def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
@@ -61,7 +61,7 @@ def time_to_live(reader: Reader, key: bytes) -> bytes:
 
 
 async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> bytes:
-    """Return the first live key of [low, high) that has a TTL, or b"" if there is none. Works in slices."""
+    """Return the first live key of [low, high) that has a TTL, or b"" if there is none."""
     budget = reader.budget()
     scan = reader.scan(*ttl_rows(low, high))
     while rows := scan.rows(_CHUNK):

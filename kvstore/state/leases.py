@@ -17,7 +17,7 @@ from kvstore.pb.rpc_pb2 import LeaseGrantResponse
 from kvstore.state.checks import LEASE_TTL_MAX
 from kvstore.state.txn import AppliedResult
 
-_IDENTITY: Final = Struct(">QQQQ")
+_IDENTITY: Final = Struct(">QQQQ")  # the member, boot, sequence and attempt that are hashed into a lease id
 
 
 def apply_grant(group: WriteGroup, request: Request) -> AppliedResult | errors.KvError:

@@ -43,7 +43,8 @@ _PATHS: Final[dict[int, dict[int, Any]]] = {
 ALL_FIELDS_LEVEL: Final = max(_PATHS)  # from this level on, no field is stripped
 
 _REQUESTS: Final = 3  # the field number of RequestBatch.requests
-_VARINT: Final = 0  # wire types
+# The wire types of protobuf.
+_VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
 _FIXED_BYTES: Final = {1: 8, 5: 4}  # the sizes of the other wire types
 _DEPTH_MAX: Final = 128  # protobuf does not parse messages that are nested more than 100 deep
@@ -62,7 +63,7 @@ def without_newer_fields(batch: bytes, level: int) -> bytes:
 
 
 def _strip(raw: bytes, paths: dict[int, Any], depth_left: int) -> bytes:
-    """Remove fields from an encoded message. The others keep their order, because the last arm of a oneof counts."""
+    """Remove fields from an encoded message. The order is preserved, because the last field of a oneof wins."""
     try:
         EncodedFields.FromString(raw)  # only checks that the loop below can walk the fields
     except DecodeError:  # a malformed request is left alone, since no member can read it

@@ -1,4 +1,4 @@
-"""Carries out one request by its type. The applier deals with permissions, alarms, repeats and the entry."""
+"""Carries out one request according to its type. The applier checks permissions, alarms and idempotency keys."""
 
 from collections.abc import Callable
 from typing import Final, TypeAlias

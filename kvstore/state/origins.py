@@ -14,7 +14,7 @@ from raft.varint import varint
 _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
 
-_ORIGIN_TAG: Final = b"\x22"  # of EntryRecord.origins
+_ORIGIN_TAG: Final = b"\x22"  # the protobuf tag of EntryRecord.origins
 # The tags of the fields of Origin.
 _REVISION_TAG: Final = b"\x08"
 _POSITION_TAG: Final = b"\x10"
@@ -43,7 +43,7 @@ def encode_origin(revision: bytes, position: int, request: Request) -> bytes:
 def encode_plain_origin(revision: bytes, position: int, author: bytes) -> bytes:
     """Like `encode_origin`, with an author that is already encoded."""
     encoded_position = varint(position)
-    size = varint(2 + len(revision) + len(encoded_position) + len(author))  # with the two tags
+    size = varint(2 + len(revision) + len(encoded_position) + len(author))  # each of the two tags takes one byte
     return b"".join((_ORIGIN_TAG, size, _REVISION_TAG, revision, _POSITION_TAG, encoded_position, author))
 
 

@@ -3,11 +3,12 @@
 The same goes for the compare-and-set with which Kubernetes writes its objects: a txn that puts a key if its mod
 revision is the expected one, and otherwise gets that key or does nothing.
 
-The dispatches and acknowledgements of consumer groups usually share their entries with published messages. They are
-parsed by protobuf, and do not keep those puts off the shortcut.
+The dispatches and acknowledgements of consumer groups usually share their log entries with the puts of published
+messages. Those two kinds of request are passed to protobuf, so that the entry's puts can still take the shortcut.
 
-Protobuf's objects would take a fifth of the time of a put, and half of that of a txn. Only the usual encoding is
-recognised. Everything else is left to protobuf, so whatever this parser accepts must mean the same to protobuf.
+Creating protobuf's objects would take a fifth of the time of applying a put, and half of the time of applying a txn.
+This parser recognises only the usual encoding, and leaves everything else to protobuf. So whatever it accepts must mean
+the same to protobuf.
 
 In protobuf, a field is a tag followed by a number, or by a length and that many bytes. The expected fields are:
 
@@ -32,7 +33,7 @@ _BATCH_HEAD: Final = b"\x08\x01\x11"  # format 1, and the tag of the time
 _TIME: Final = Struct("<3xq")  # skips _BATCH_HEAD
 _REQUESTS_AT: Final = 11  # after _BATCH_HEAD and the time
 _MEMBER: Final = Struct("<xQ")  # skips the tag
-_INVALID: Final = -1  # in place of a position or a number: the bytes are not in the usual encoding
+_INVALID: Final = -1  # returned instead of a position or a number if the bytes are not in the usual encoding
 _INVALID_BOUNDS: Final = (_INVALID, _INVALID, _INVALID, _INVALID)
 
 # Tags
@@ -58,10 +59,10 @@ _REQUEST_PUT: Final = 0x12
 # The tags of Request.op have two bytes.
 _PUT: Final = 0x82
 _TXN: Final = 0x92
-_PUT_OR_TXN: Final = 0x01  # the second byte of both
+_PUT_OR_TXN: Final = 0x01  # the second byte of the tags that begin with _PUT and _TXN
 _TASK: Final = 0x82
 _ACK: Final = 0x92
-_TASK_OR_ACK: Final = 0x03  # the second byte of both
+_TASK_OR_ACK: Final = 0x03  # the second byte of the tags that begin with _TASK and _ACK
 
 _MOD: Final = 0x02  # Compare.MOD
 
@@ -99,7 +100,8 @@ class Run:
         self.tags: list[bytes] = []  # the idempotency tags of the puts that have one
         self.tagged: list[int] = []  # the positions in `keys` of the puts that have a tag
         self.conditions: dict[int, Condition] = {}  # the compares of the puts that have one, by position in `keys`
-        # A dispatch or an acknowledgement that follows the puts and ends the run. It has the last of `sequences`.
+        # A dispatch or an acknowledgement that follows the puts and ends the run. Its sequence number is the last item
+        # of `sequences`.
         self.last: Request | None = None
 
 
@@ -113,7 +115,7 @@ def is_plain_put(raw: bytes) -> bool:
 
 
 def is_compare_and_set(raw: bytes) -> bool:
-    """True if `raw` is the TxnRequest of such a compare-and-set, which needs no further validation either."""
+    """True if `raw` is a TxnRequest with the layout at the top of this module, which needs no further validation."""
     try:
         _, key_end, _, _ = _compare_and_set_bounds(raw, 0, len(raw))
     except IndexError:

@@ -24,13 +24,15 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX, acknowledges_message, is_progress
 
-PROGRESS_BYTES_MIN: Final = 256 << 10  # the progress of subscribers may exceed even a tiny quota by this much
+# A subscriber's lock and attempt counter are exempt from a quota until the prefix holds twice its limit plus this many
+# bytes. The margin leaves room for those keys even under a tiny quota.
+PROGRESS_BYTES_MIN: Final = 256 << 10
 RETRY_MS: Final = 1000  # how soon a worker or a subscriber that waits for room should try again
 _CHUNK: Final = 256
 
 
 class Limit(NamedTuple):
-    """A limit that a request exceeds, in the words of its error."""
+    """A limit that a request exceeds, with the texts from which the error message is built."""
 
     prefix: bytes
     amount: str  # such as "100 keys"
@@ -220,7 +222,9 @@ async def _subtract_deleted(
         scan = group.scan_latest(low, high)
         while not scan.done:
             for row, kv in scan.rows(_CHUNK):
-                allowance.charge(keys=1, size=len(kv))  # key by key, since chunk sizes may differ between members
+                # Charge each key separately. Chunk sizes may differ between members, but all members must reach the
+                # limit at the same key.
+                allowance.charge(keys=1, size=len(kv))
                 if row.removeprefix(schema.LATEST) not in puts:
                     growth.keys -= 1
                     growth.size -= stored_bytes(kv)

@@ -107,7 +107,7 @@ class Tasks:
         self._store.task_bytes = self.ledger.totals.bytes
 
     def begin_entry(self, group: WriteGroup) -> None:
-        """Take the time of the next entry, and enable the rules of its feature level."""
+        """Record the time of the next log entry, and enable the rules of that entry's feature level."""
         self._entry_time = group.entry_time
         self.lifecycle.level = group.feature_level
         if self.lifecycle.level >= LEVEL_ISOLATION:
@@ -118,7 +118,7 @@ class Tasks:
         return self._rows.peek_large(TASKS + id_.encode())
 
     def empty_journal(self, id_: str) -> TaskJournalResponse | None:
-        """Return the journal of a workflow run if it has no entries yet. It includes the current write group."""
+        """Return a workflow run's journal if it has no entries, counting those of the current write group."""
         head = self.lifecycle.journals.head(id_)
         if head is None or head.last:
             return None
@@ -247,7 +247,10 @@ class Tasks:
         return AppliedResult(group.latest_revision, body or b"")
 
     def admit(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
-        """Raise KvError unless permissions and limits allow a client's command. A quota may shorten its error text."""
+        """Raise KvError unless permissions and limits allow a client's command.
+
+        If the command reports a failure in a queue that is over its quota, its error text may be shortened in place.
+        """
         table = group.auth.table
         if table.enabled:
             rule = refuse_isolated if self.lifecycle.level >= LEVEL_ISOLATION else refuse

@@ -160,7 +160,8 @@ class Receipts:
     def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
         self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])  # packs only the tag's digest
 
-    # For the shortcut of a whole entry of plain puts, whose responses are empty
+    # The following methods serve the shortcut that applies a whole entry of plain puts. The responses of such puts are
+    # empty.
 
     def of_user(self, tags: list[bytes], user: str) -> list[bytes]:
         """Append the user to each tag, as `new_names` and `remember_puts` expect."""

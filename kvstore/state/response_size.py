@@ -23,12 +23,13 @@ class Read(NamedTuple):
 
     key: bytes
     range_end: bytes
-    is_past: bool  # whether an old revision is read; during an erasure, members may differ on those
+    # Whether a past revision is read. While an erasure is in progress, past values may differ between members.
+    is_past: bool
     written: list[int]  # sizes of the values that the same request may write to this range before the read
 
 
 def reads_of(txn: AnyTxn | None) -> list[Read]:
-    """Return the txn's reads. The list may end early beyond SHARE_KEYS keys, the most that a small response has."""
+    """Return the txn's reads. Stop early once they exceed SHARE_KEYS keys, since the response is then not small."""
     reads: list[Read] = []
     writes: list[tuple[bytes, int]] = []  # keys and sizes, sorted
     key_count = 0
@@ -65,7 +66,7 @@ def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes)
 
 
 async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
-    """Whether the reads cover at most SHARE_KEYS keys and `bytes_max` bytes. Works in slices."""
+    """Whether the reads cover at most SHARE_KEYS keys and `bytes_max` bytes."""
     key_count = 0
     size = 0
     budget = reader.budget()

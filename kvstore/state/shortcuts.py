@@ -1,7 +1,7 @@
 """The shortcuts of apply: faster ways to the same state and results as the general path (`Applier._apply_request`).
 
-A shortcut takes only a request that succeeds. It leaves every other request, such as one that its user may not make, to
-the general path and changes nothing. So each error has one source. The general path never calls a shortcut.
+A shortcut applies only a request that succeeds. It leaves every other request, such as one that its user may not make,
+to the general path and changes nothing. So only the general path reports errors, and it never calls a shortcut.
 
 A shortcut stays only if it saves at least 3 % of the members' CPU time on its workload. The table shows the CPU time
 for applying one request in the compiled build. The gain is the saved share of the total CPU time of three members.
@@ -51,12 +51,13 @@ from kvstore.state.tasks.commands import appends, attempts
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.txn import AppliedResult
 
-# The general path for one request. It gets the request's position in the entry, and whether a caller waits here.
+# Applies one request by the general path. The arguments are the request, its position in the entry, and whether a
+# client waits for the response on this member.
 General: TypeAlias = Callable[[Request, int, bool], Awaitable[Result]]
 
-_PAUSE_INTERVAL: Final = 16  # in an entry of puts, the time slice is checked only after this many
+_PAUSE_INTERVAL: Final = 16  # the number of puts between two checks of whether to yield to the event loop
 _DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1
-_IDS_TAG: Final = b"\x12"  # of TaskSubmitResponse.ids
+_IDS_TAG: Final = b"\x12"  # the protobuf tag of TaskSubmitResponse.ids
 _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member
 
 # -- a whole entry of puts ---------------------------------------------------------------------------
@@ -107,8 +108,8 @@ async def try_runs(  # noqa: PLR0912
         return None
 
     results: list[tuple[int, Result]] = []
-    tagged_revisions: list[int] = []  # of the puts with an idempotency tag
-    position = 0  # of the request in its entry
+    tagged_revisions: list[int] = []  # the revisions of the puts that have an idempotency tag
+    position = 0  # the position of the current request in its entry
     budget = group.budget()
     cold_reads = group.store.engine.cold
     for run in runs:
@@ -202,7 +203,7 @@ def _put(group: WriteGroup, key: bytes, value: bytes, responds: bool) -> Applied
 
 
 def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedResult | None:
-    """Take a txn that puts or deletes one key if its compares hold, and otherwise only reads."""
+    """Apply a txn that puts or deletes one key if its compares hold, and otherwise only reads."""
     success = request.success
     if len(success) != 1:
         return None
@@ -267,7 +268,7 @@ def _compare_and_set(
 
 
 def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
-    """Take an increment, or a put whose only option is a TTL."""
+    """Apply an increment, or a put whose only option is a TTL."""
     key = written_key(op)
     is_put = op.HasField("request_put")
     if is_put:
@@ -289,7 +290,7 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 
 
 def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity | None) -> AppliedResult | None:
-    """Take one task's submission or completion, or a workflow step, if it has no txn and no idempotency key."""
+    """Apply one task's submission or completion, or a workflow step, if it has no txn and no idempotency key."""
     command = request.task
     lifecycle = tasks.lifecycle
     kind = command.WhichOneof("command")

@@ -55,8 +55,8 @@ _OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
 SUCCEEDED: Final = b"\x10\x01"  # TxnResponse.succeeded = true
 _EMPTY_HEADER: Final = b"\x0a\x00"
 _HEADER_TAG: Final = b"\x0a"
-_REVISION_TAG: Final = b"\x18"  # of ResponseHeader.revision
-_DELETED_TAG: Final = b"\x10"  # of DeleteRangeResponse.deleted
+_REVISION_TAG: Final = b"\x18"  # the protobuf tag of ResponseHeader.revision
+_DELETED_TAG: Final = b"\x10"  # the protobuf tag of DeleteRangeResponse.deleted
 
 # Tags of ResponseOp.response
 _RESPONSE_RANGE: Final = b"\x0a"
@@ -76,7 +76,7 @@ class AppliedResult:
     __slots__ = ("body", "revision")
 
     def __init__(self, revision: int, body: bytes) -> None:
-        self.revision = revision  # for the header
+        self.revision = revision  # the revision for the response's header
         self.body = body
 
     def __eq__(self, other: object) -> bool:
@@ -113,7 +113,7 @@ def _charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
 
 
 def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
-    """Put, and return the previous KeyValue."""
+    """Write the key, and return its previous encoded KeyValue, or None if the key is new."""
     key = request.key
     prev = group.get_latest(key)
     value = request.value
@@ -202,7 +202,7 @@ def _refuse_revision(reader: Reader, revision: int) -> KvError | None:
     """Return the error for an invalid revision of a range in a txn, or None (etcd checkRange).
 
     Unlike in a plain Range, a negative revision is compared with the compact revision. Before the first compaction,
-    that is -1 in etcd and 0 here.
+    the compact revision is -1 in etcd and 0 here.
     """
     if revision > reader.current_revision:
         return errors.FUTURE_REVISION

@@ -23,7 +23,7 @@ from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_
 from kvstore.state.topics.gaps import GAP_SUB
 from raft.varint import varint
 
-_ATTEMPT_TAG: Final = b"\x12"  # of TaskWorkResponse.attempts
+_ATTEMPT_TAG: Final = b"\x12"  # the protobuf tag of TaskWorkResponse.attempts
 # The tags of the fields of TaskAttempt.
 _TASK_TAG: Final = b"\x0a"
 _TOKEN_TAG: Final = b"\x10"
@@ -44,7 +44,7 @@ def check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
         return
     revision, sub = offset
     if sub == GAP_SUB:
-        return  # the report of a gap has no message
+        return  # this dead letter reports a range of pruned messages, and has no message of its own
     if refuse_task(store.auth, who, status.task, store):
         return  # the error below would reveal something about the message
 

@@ -37,7 +37,7 @@ log = structlog.get_logger(__name__)
 # The name prefix of a trial restore's folder. A member removes such folders at startup, and an erasure waits until they
 # are gone.
 TRIAL_PREFIX: Final = "snapshot-file-trial"
-_KEEP_ALL: Final = 0  # as a value of `keep`
+_KEEP_ALL: Final = 0  # the value of `keep` with which no backup is deleted
 
 
 @final
@@ -49,7 +49,7 @@ class BackupJob:
     async def run(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
         """Write a backup, and only then delete older ones.
 
-        keep: how many backups to keep, including this one; 0 keeps all. Those that a schedule keeps stay too.
+        keep: how many backups to keep, including this one; 0 keeps all. Backups that a schedule retains are also kept.
         try_restore: whether to verify the backup by restoring it.
         """
         if type(keep) is not int or keep < 0:
@@ -89,7 +89,7 @@ class BackupJob:
         return {**result, **_merge_reports(reports)}
 
     async def _keep_by_schedule(self) -> dict[str, int]:
-        """Return the `keep` of each backup schedule, paused or not, by its name."""
+        """Return how many backups each backup schedule retains, by schedule name. Paused schedules are included."""
         keep_by_name = dict[str, int]()
         after = ""
         while page := list_schedules(self._server.store, after, count=100):

@@ -48,13 +48,14 @@ from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.groups import is_in_group
 
 DEFAULT_QUEUE: Final = "default"
-ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster generates can be longer
+# The limit for the id of an existing task. Ids that the cluster generates can be longer than those of clients.
+ANY_ID_BYTES_MAX: Final = 256
 GROUP_MAX: Final = 100_000  # tasks in one group
 SCHEDULE_NAME_BYTES_MAX: Final = 100  # below NAME_BYTES_MAX, since a time is appended to form a task id
 QUEUES_MAX: Final = 64  # queues that one worker may serve
 RATE_MIN: Final = 0.001  # the lowest rate limit of a queue, in task starts per second
 RATE_MAX: Final = 1_000_000
-FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
+FOLLOWING_MAX: Final = 10_000  # maximum number of follow-up tasks that one CompleteMany may submit
 
 _TIME_FIELDS: Final = (
     "delay_ms",
@@ -202,7 +203,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     if task.id or task.unique_key or task.start_time_ms or is_in_group(task):
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
     fill_in([task])
-    task.id = ""  # `fill_in` has generated one, but each run gets its own
+    task.id = ""  # `fill_in` has generated an id, but each run of the schedule gets its own id
 
 
 def check_work(request: TaskWorkRequest) -> None:
@@ -314,7 +315,8 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
 
 def check_task_reference(request: TaskFailRequest | TaskCancelRequest | TaskRetryRequest) -> None:
     check_id(request.id)
-    if isinstance(request, TaskFailRequest):  # apply would cut these texts without a mark
+    # Shorten long texts here, because apply would truncate them without marking that something is missing.
+    if isinstance(request, TaskFailRequest):
         request.error = shorten(request.error, ERROR_LENGTH_MAX)
         if request.suspension.reason:
             request.suspension.reason = shorten(request.suspension.reason, PROGRESS_LENGTH_MAX)

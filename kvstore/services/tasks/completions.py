@@ -9,8 +9,8 @@ from kvstore.pb.tasks_pb2 import TaskCompletion
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.tasks.commands.attempts import COMPLETED
 
-_ATTEMPT_TAG: Final = b"\x12"  # of TaskCompleteManyResponse.attempts
-_RESPONSE_TAG: Final = b"\x0a"  # of the response in a TaskCompletion
+_ATTEMPT_TAG: Final = b"\x12"  # the protobuf tag of TaskCompleteManyResponse.attempts
+_RESPONSE_TAG: Final = b"\x0a"  # the protobuf tag of TaskCompletion.response
 
 
 def _encode_attempt(response: bytes) -> bytes:

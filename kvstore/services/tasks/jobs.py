@@ -37,8 +37,8 @@ log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # how long a member without a job stays registered as a worker
-TTL_SECONDS: Final = 10
-YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail leaves the job to the others
+TTL_SECONDS: Final = 10  # the TTL of the lease with which a member registers as a worker
+YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail waits for another member to take the job
 
 
 @final
@@ -156,7 +156,7 @@ class MemberJobs:
         except Exception as error:  # every failure becomes the task's error
             text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
-            if is_backup:  # take no more, so that the retry goes to another member
+            if is_backup:  # stop taking jobs, so that the retry goes to another member
                 await self._propose_command(work=pb.TaskWorkRequest(worker=self._worker_id, capacity=0))
                 self._last_backup_failed = True
                 self._takes_jobs = False

@@ -54,10 +54,13 @@ LISTED_MAX: Final = 1000  # maximum number of tasks or names per response
 BATCH_TASKS: Final = 100  # tasks that are read in one step
 LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
 LOOKED_BYTES_MAX: Final = 64 << 20
-SORTED_MAX: Final = 5000  # in id order, up to this many tasks of a queue or a user are read from the index and sorted
+# A list by id reads the ids of a queue's or a user's tasks from the index and sorts them, if there are at most this
+# many.
+SORTED_MAX: Final = 5000
 TEXT_LENGTH_MAX: Final = 1000  # characters of the text to search for
 POLL_SECONDS: Final = 0.25
-INDEX_POLLS: Final = 4  # how often a request checks whether indexing has finished, which is quick in a small store
+# How many times a request polls for the index to be complete. A small store is indexed within that time.
+INDEX_POLLS: Final = 4
 
 # The cursor of a list with the newest first is a position: its time in hex, a slash and the task's id,
 # as in 66f0a1b2c3d4e5f6/order-1.

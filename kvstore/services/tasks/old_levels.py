@@ -53,7 +53,7 @@ def _drop_traces(command: TaskCommand) -> None:
 
 @cache
 def warn_of_dropped_traces() -> None:
-    """Warn once per process, thanks to the cache. Such tasks are not refused, since tracing must not fail a task."""
+    """Log a warning, which `@cache` limits to once per process. Tracing must not fail a task, so nothing is raised."""
     structlog.get_logger(__name__).warning("tasks lose their trace context until `kvctl feature-level --raise`")
 
 

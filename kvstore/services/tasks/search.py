@@ -40,13 +40,13 @@ _QUEUE_START: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - len
 _ANY_STATE: Final = 0
 _ANY_QUEUE: Final = ""
 _UNKNOWN_COUNT: Final = NEVER  # more rows than any series has
-_NO_SERIES: Final = b""  # in place of the series of a running task
+_NO_SERIES: Final = b""  # the series prefix for a running task, which belongs to no series
 _READ_AHEAD: Final = 32  # rows of a series that are read with one seek
 END: Final = b"\xff"  # sorts after every position
 
 
 class _Series(NamedTuple):
-    prefix: bytes  # of its rows
+    prefix: bytes  # the common prefix of the series' rows
     queue: str
     rows_max: int  # an upper bound on the number of its rows
 

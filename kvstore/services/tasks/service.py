@@ -58,7 +58,7 @@ from kvstore.state.tasks.tables.journals import read_entries, read_head
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
-WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
+WAITING_MAX: Final = 20_000  # maximum number of calls that wait for a task to finish
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
 
@@ -126,7 +126,7 @@ class TaskService:
             stored = read_schedule(rows, schedule.name)
         is_of_other_queue = stored is not None and stored.task.queue != schedule.task.queue
         if is_of_other_queue and self._server.store.auth.enabled:
-            stored = None  # it may be another team's
+            stored = None  # the stored schedule may belong to another team, so it is not the one being replaced
 
         now = self._server.log_time()
         offset = read_offset(self._server.store)  # how far the log's time is ahead of the cluster's
@@ -228,7 +228,8 @@ class TaskService:
         await self._server.linearizable()
         login = Login(self._server.auth, call)
         if not request.is_exact:
-            # Look the id up in the user's queues. An explicit `is_exact=False` asks to refuse several matches.
+            # Look the id up in the user's queues. If the client has explicitly set `is_exact` to false, an id that
+            # matches several tasks is an error.
             must_be_unique = request.HasField("is_exact")
             request.id = id_to_read(self._server.store, login.identity(), request.id, must_be_unique)
         status = read_status(self._server.store, request.id)
@@ -290,7 +291,7 @@ class TaskService:
         offset_ms = read_offset(store) // MILLISECOND
         for schedule in schedules:
             if schedule.next_ms:
-                schedule.next_ms -= offset_ms  # from the log's time to the cluster's
+                schedule.next_ms -= offset_ms  # convert the log's time to the cluster time, which clients see
         self.reply(call, pb.TaskSchedulesResponse(schedules=schedules, more=more))
 
     async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
@@ -359,7 +360,8 @@ class TaskService:
             await asyncio.sleep(TICK_SECONDS)
             self._workers.tick(loop.time())
             if self._server.node.fitness.condition is Condition.STALLED:
-                # This member would not see the tasks finish. The clients' next calls are diverted.
+                # A stalled member would not see the tasks finish, so respond to all waiting calls now. When the clients
+                # call again, they are sent to other members.
                 self._release_waiters(loop.time())
             else:
                 self._release_waiters(loop.time() - WAIT_SECONDS)
@@ -400,7 +402,8 @@ def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
         paused=queue.row.paused,
         concurrency=queue.row.concurrency,
         rate=queue.row.rate,
-        waiting=queue.row.waiting + queue.row.behind,  # `behind` an earlier task with their ordering key
+        # `behind` counts the tasks that wait for an earlier task with the same ordering key.
+        waiting=queue.row.waiting + queue.row.behind,
         delayed=queue.row.delayed,
         running=queue.running,
         dead=queue.row.dead,

@@ -14,8 +14,9 @@ from kvstore.common.task_calls import call_arguments
 from kvstore.common.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
 
-# The scripts in which no space ends a word: Thai, Lao, Burmese, Khmer, Japanese, Chinese and Korean.
-_SCRIPTS_WITH_MARKS: Final = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # the first four; \w misses their vowel marks
+# A word need not end at a space in Thai, Lao, Burmese, Khmer, Japanese, Chinese and Korean.
+# The first four also have a constant of their own, because \w does not match their vowel marks.
+_SCRIPTS_WITH_MARKS: Final = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"
 _UNSPACED: Final = rf"{_SCRIPTS_WITH_MARKS}\u3005-\u9fff\uac00-\ud7af\uff66-\uff9f\U00020000-\U0003ffff"
 _LETTER: Final = rf"[^\W_{_UNSPACED}]"  # a letter or digit of a script with spaces
 _ANY_LETTER: Final = rf"[^\W_]|[{_SCRIPTS_WITH_MARKS}]"  # a letter or digit of any script

@@ -20,8 +20,8 @@ from kvstore.state.tasks.admission.permissions import refuse_taking_tasks_isolat
 from kvstore.state.tasks.ledger.queue_state import Worker
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
-# The same for a worker that this member has sent away. If all members have done so, as without a quorum, the worker is
-# backing off, and needs longer to notice that the cluster is back.
+# The time to reconnect if this member makes no progress, and has therefore told the worker to try another member.
+# Without a quorum all members do so. The worker then backs off, and needs longer to notice that the cluster is back.
 DIVERTED_GONE_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 1.0
 

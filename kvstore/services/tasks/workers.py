@@ -127,12 +127,14 @@ class WorkerStream:
 
         # Attempts are identified by their fencing tokens.
         self._unsent_tokens: deque[int] = deque()  # held back until the worker has read the earlier attempts
-        self._tokens_in_proposal: set[int] = set()  # their start, or the stop of their timeout, is being proposed
+        # The attempts for which a proposal is in flight, either to start them or to stop their run timeouts.
+        self._tokens_in_proposal: set[int] = set()
         self._last_heartbeats: dict[int, float] = {}  # the time of each attempt's last heartbeat
         self._progress: dict[int, str] = {}  # progress reports that are not in the log yet
         self._progress_proposed_at = 0.0
 
-        self._subscription_queues: set[str] = set()  # among the worker's queues, as of the last check
+        # The worker's queues that belonged to an existing subscription at the last `_report_deleted_groups`.
+        self._subscription_queues: set[str] = set()
         self._is_paused: bool | None = None  # the pause state last sent to an ordered subscriber, or None
 
     @property
@@ -142,7 +144,7 @@ class WorkerStream:
     # From the worker
 
     def received(self, messages: list[bytes]) -> None:
-        """Handle requests. One with `is_beat` only reports on attempts; any other also sets the queues and capacity."""
+        """Handle requests. A request with `is_beat` only reports on attempts. Any other also registers the worker."""
         for message in messages:
             try:
                 request = pb.TaskWorkRequest.FromString(message)
@@ -422,7 +424,7 @@ class WorkerStream:
         elif encoded := response.SerializeToString():
             self.stream.send([encoded])
 
-    # Time
+    # Periodic checks
 
     def tick(self, now: float) -> None:
         """Fail the attempts whose heartbeats have timed out, and propose the progress of the other attempts."""

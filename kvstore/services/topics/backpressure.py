@@ -17,7 +17,7 @@ from kvstore.state.topics.quotas import first_exceeded_quota, limits_of
 
 log = structlog.get_logger(__name__)
 
-# In a nearly full store, a queue gets no more messages once it has this many that cannot be delivered yet.
+# In a nearly full store, dispatch to a queue stops once this many of its messages cannot be delivered yet.
 UNDELIVERABLE_MAX: Final = 50
 
 

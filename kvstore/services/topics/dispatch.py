@@ -55,10 +55,10 @@ SMALL_BATCH: Final = 10  # maximum number of messages in a batch while the store
 DEFERRED_MAX: Final = 64  # maximum deferred keys per group; each queue change rewrites their offsets
 IDLE_REVISIONS_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
 READS_MAX: Final = 16  # maximum number of subscriptions reading events at once; each holds values in memory
-STALL_BACKOFF_POLLS: Final = 8  # the pause after a stall that could not be relieved
+STALL_BACKOFF_POLLS: Final = 8  # how many polls to skip after a stall that could not be relieved
 QUOTA_POLL_SECONDS: Final = 0.25
 
-_OLDEST_RETAINED: Final = 0  # as the first revision of a read
+_OLDEST_RETAINED: Final = 0  # a read from this revision begins at the oldest change that the history still has
 
 
 @final
@@ -99,8 +99,9 @@ class Dispatcher:
         batch_bytes_max = FED_MAX * (TASK_BYTES + KEY_BYTES_MAX)
         self._backpressure = Backpressure(self._server, queue_name, subscription.name, batch_bytes_max)
 
-        self._deferred_counts: dict[bytes, int] = {}  # by a deferred key's digest: at most this many of it are queued
-        self._key_followers = asyncio.TaskGroup()  # one for each deferred key
+        # For the digest of each deferred key: an upper bound on the number of that key's messages in the queue.
+        self._deferred_counts: dict[bytes, int] = {}
+        self._key_followers = asyncio.TaskGroup()  # runs `_follow_deferred_key` for each deferred key
         self._offsets_lock = asyncio.Lock()  # this dispatcher changes offsets and deferred keys only under this lock
         self._room_or_stall = asyncio.Event()
 
@@ -246,7 +247,7 @@ class Dispatcher:
             self._room_or_stall.set()
 
     def wake_if_room_or_stalled(self) -> None:
-        """Is called at a fixed interval while this dispatcher waits for room."""
+        """Wake this dispatcher if it has room or is stalled. Call this at a fixed interval while it waits for room."""
         queue = self._ledger.queues.get(self._queue_name)
         has_consumers = queue is not None and queue.worker_count > 0
         if has_consumers:
@@ -302,7 +303,7 @@ class Dispatcher:
         return bool(digests)
 
     def _choose_keys_to_defer(self, counts_by_digest: Counter[bytes]) -> list[bytes]:
-        """Return the digests of the busiest keys. Others are not worth an extra pass over the history for each."""
+        """Return the digests of the keys to defer. Only busy keys qualify, since each costs a pass over the history."""
         already_deferred = {key.order for key in self._subscription.deferred}
         busy = [digest for digest, count in counts_by_digest.most_common() if self._stalls.is_busy_key(count)]
         candidates = [digest for digest in busy if digest not in already_deferred]
@@ -322,7 +323,9 @@ class Dispatcher:
 
             # This read may be long, so it runs without the lock, while the group goes on.
             messages, old_group_offset = await self._read_key(key_digest, key_range, key_offset)
-            if messages:  # only the digest is stored, but a message shows the key itself, which shortens later reads
+            # The subscription stores only the key's digest. A message has the key itself, so later reads can be limited
+            # to that key.
+            if messages:
                 key_range = narrow_to_ordering_key(self._key_range, messages[0].key)
 
             async with self._offsets_lock:

@@ -40,7 +40,7 @@ CONSUMER_LENGTH_MAX: Final = 128
 
 
 class _CountStart(NamedTuple):
-    """The state in which a count began. If any of it changes, the count is void."""
+    """The state in which a count began. If any of these fields changes, the count must start again."""
 
     subscription_id: int  # changes with the definition, and with a seek
     deferrals: int  # changes with the offsets of the deferred keys

@@ -17,7 +17,7 @@ from kvstore.pb.tasks_pb2 import Fed, Subscription
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
 
 KEY_BYTES_MAX: Final = 1024  # the keys of messages are truncated to this length, to bound the size of a log entry
-UNORDERED: Final = b""  # in place of the digest, for a message without an ordering key
+UNORDERED: Final = b""  # the digest of a message that has no ordering key
 
 Message: TypeAlias = Fed
 KeyRange: TypeAlias = tuple[bytes, bytes | None]  # [low, high); a range without an end has None as `high`

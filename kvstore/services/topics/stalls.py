@@ -12,16 +12,17 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 
 @final
 class StallDetector:
-    """Is polled at a fixed interval while a group's queue is full.
+    """Detects the stalls of one consumer group. Call `poll` at a fixed interval while the group's queue is full.
 
-    threshold: the number of messages from which they count as many, rather than as few.
+    threshold: the group is stalled if fewer than this many messages are ready, and at least this many are blocked.
     """
 
     def __init__(self, ledger: Ledger, queue_name: str, *, threshold: int) -> None:
         self._ledger = ledger
         self._queue_name = queue_name
         self._threshold = threshold
-        self._previous_length: int | None = None  # of the queue at the last poll, if there was one since `restart`
+        # The queue's length at the last poll, or None if there has been no poll since `restart`.
+        self._previous_length: int | None = None
         self._drained_per_poll = 0  # how many messages left the queue in the interval before the last reported stall
         self._backoff_polls_left = 0
 
@@ -58,7 +59,7 @@ class StallDetector:
         return self._drained_per_poll < self._threshold
 
     def is_busy_key(self, queued_messages: int) -> bool:
-        """Whether a key has many queued messages, and no fewer than the whole group finishes between two polls."""
+        """Whether a key's queued messages reach both the threshold and the number that the group finishes per poll."""
         return queued_messages >= self._threshold and queued_messages >= self._drained_per_poll
 
     # During a backoff, no stall is reported.

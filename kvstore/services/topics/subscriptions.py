@@ -115,7 +115,8 @@ class SubscriptionService:
         needs_current_state = has_start or bool(foreign_syntax(requested.pattern))
         if needs_current_state or not self._has_delivery_level:
             await server.linearizable()
-            self._check_permissions(call, request)  # first, because the other errors reveal something about the keys
+            # Check the permissions first, because the other errors reveal something about the keys.
+            self._check_permissions(call, request)
             self._check_pattern(requested)
             self._resolve_start(request)
 

@@ -29,7 +29,7 @@ def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existi
         is_consumer_connecting = request.keep  # such a request does not replace the subscription's settings
         if is_consumer_connecting:
             return _ignored_options_warning(existing, subscription)
-        # A consumer group that gets other keys, but no new start, never sees the earlier changes of those keys.
+        # If a consumer group's key range changes without a seek, the group never sees earlier changes of the new keys.
         keeps_offset = not has_start(request) and not existing.is_ordered
         if keeps_offset and keys_of(subscription) != keys_of(existing):
             name = subscription.name
@@ -57,7 +57,7 @@ def _ignored_options_warning(existing: Subscription, requested: Subscription) ->
     ignored = []
     for option in OPTIONS:
         if existing.is_ordered and not existing.HasField(option):
-            continue  # an ordered subscription takes the options that it does not have yet
+            continue  # an ordered subscription adopts the requested value of an option that is still unset
         if getattr(existing_options, option) != getattr(requested_options, option):
             ignored.append(option.removesuffix("_ms"))
     if not ignored:

@@ -41,11 +41,11 @@ class Window:
         return self._size + min(exempt, self._exempt_max) - queue_length(self._ledger, self._queue_name)
 
     def grow(self) -> None:
-        """Exempt twice as many messages as are blocked now. Doubling gets past a long run of them in few steps."""
+        """Exempt twice as many messages as are blocked now. By doubling, even a long backlog needs only a few steps."""
         self._blocked_allowance = 2 * self._blocked_messages()
 
     def shrink(self) -> None:
-        """Reduce the allowance of a grown window, if its blocked messages have become fewer."""
+        """Reduce the allowance to twice the number of messages that are blocked now, if it is higher than that."""
         self._blocked_allowance = min(self._blocked_allowance, 2 * self._blocked_messages())
 
     def _blocked_messages(self) -> int:

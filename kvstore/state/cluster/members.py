@@ -12,9 +12,9 @@ that is added later comes from its URLs and the time, so that no id is used twic
 A MemberPublish may also carry an invitation, which is the hash of a token with which one new member may join, the
 target number of voters, or the name of the timeline under which the log is shipped (backup/complete/timeline.py).
 
-The instance shows whether a member still has its disk. A member that restarts with an empty directory has lost votes
-and entries that it acknowledged, so its MemberPublish is refused. The ids of removed members are kept for ever, and a
-member that presents one is refused.
+A member's *instance* is a number that identifies its data directory. A member that restarts with an empty directory has
+lost votes and entries that it acknowledged. It then has another instance, so its MemberPublish is refused. The ids of
+removed members are kept for ever, and a member that presents such an id is refused.
 
 A member that joins later must begin with the same rows as the others, or the same log would give it another state. So
 the first change saves the rows as they were before it, and `first` returns them for new members.
@@ -35,14 +35,17 @@ from kvstore.state.command import UnknownRequest
 from kvstore.state.txn import AppliedResult
 
 _ID_ROW: Final = schema.CLUSTER + b"id"
-# The founding members as a MemberListResponse; written at the first change
+# The initial members, as a MemberListResponse. This row is written at the first membership change.
 _FIRST_ROW: Final = schema.CLUSTER + b"first"
-_MEMBERS: Final = schema.CLUSTER + b"member/"  # + id, 8 bytes: instance, 8 bytes, then an encoded Member
+# A member's row has this prefix and the 8-byte id as its key. Its value is the 8-byte instance and an encoded Member.
+_MEMBERS: Final = schema.CLUSTER + b"member/"
 _MEMBERS_END: Final = schema.CLUSTER + b"member0"  # "0" is the byte after "/"
-_REMOVED: Final = schema.CLUSTER + b"removed/"  # + id, 8 bytes: empty
+# A removed member's row has this prefix and the 8-byte id as its key. Its value is empty.
+_REMOVED: Final = schema.CLUSTER + b"removed/"
 _REMOVED_END: Final = schema.CLUSTER + b"removed0"
 _VOTERS: Final = schema.CLUSTER + b"voters"  # the target number of voters, 8 bytes; missing if it was never set
-_INVITATIONS: Final = schema.CLUSTER + b"invited/"  # + the SHA-256 of a token: its expiry time, 8 bytes
+# An invitation's row has this prefix and the SHA-256 of the token as its key. Its value is the 8-byte expiry time.
+_INVITATIONS: Final = schema.CLUSTER + b"invited/"
 _INVITATIONS_END: Final = schema.CLUSTER + b"invited0"
 _TIMELINE: Final = schema.CLUSTER + b"timeline"  # the timeline's name; missing until a member ships the log
 # The timelines that a restored or forced cluster descends from (backup/complete/lineage.py). Apply ignores this row.

@@ -29,7 +29,7 @@ Minor = tuple[int, int]  # a version as (major, minor)
 
 
 class Versions(NamedTuple):
-    """The cluster version and the downgrade target, as (major, minor). Each is None while there is none."""
+    """The cluster version and the downgrade target, as (major, minor). Each is None if it is not set."""
 
     cluster: Minor | None = None
     target: Minor | None = None
@@ -59,7 +59,7 @@ def read_versions(get: Callable[[bytes], bytes | None]) -> Versions:
 
 
 def check_downgrade(versions: Versions, request: DowngradeRequest) -> Minor | None:
-    """The target version, or None for a cancellation. Raises KvError."""
+    """Validate a downgrade request, and return its target version, or None for a cancellation. Raises KvError."""
     if request.action == DowngradeRequest.CANCEL:
         if versions.target is None:
             raise errors.NO_INFLIGHT_DOWNGRADE.fresh()

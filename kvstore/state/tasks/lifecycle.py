@@ -4,9 +4,9 @@
     e ID                  -> TaskEnd           the task has finished, and the ledger no longer has it
     x ID                                       the task has finished without success: it is dead-lettered or cancelled
     u QUEUE KEY           -> ID                the unfinished task that has this unique key
-    R ID                  -> BYTES             the room for the failure of a final task that waits for its group
+    R ID                  -> BYTES             the space reserved for the failure of a final task that is still waiting
 
-The modules in commands/ are built from these steps.
+The modules in commands/ implement their commands by calling the methods of `Lifecycle`.
 
 Terms:
 
@@ -142,7 +142,8 @@ class Lifecycle:
         self.ledger.assign_waiting(now)
 
     def _release_successors(self, now: int) -> None:
-        for delivery in self.finished_with_ordering_key:  # grows whenever a cancelled successor is finished
+        # The list grows during the loop, because `finish` appends each cancelled successor to it.
+        for delivery in self.finished_with_ordering_key:
             successor = self.ledger.pass_to_successor(delivery)
             if successor is None:
                 continue
@@ -250,7 +251,7 @@ class Lifecycle:
         return id_
 
     def wait_for_group(self, task: Task) -> None:
-        """Index a final task that waits for its group, and reserve the room for its failure."""
+        """Index a final task that waits for its group, and reserve the space that its failure would need."""
         listing = new_delivery(task).listing
         write_rows(self.rows, listing, task.queue, task.id, BLOCKED, PRESENT)
         if not listing or self.level < LEVEL_FINISHED_LIMIT:
@@ -407,7 +408,7 @@ class Lifecycle:
             self._update_group(id_, options.then, outcome.state, outcome.time)
 
     def _free_reservations(self, queue: str, options: TaskDelivery) -> None:
-        """Give up what a task has only while it is unfinished."""
+        """Release a finished task's unique key, its deadline timer, and the space reserved for its failure."""
         if options.unique_key:
             self.rows.put(unique_row(queue, options.unique_key), None)
         if options.deadline:
@@ -446,7 +447,8 @@ class Lifecycle:
                 if journal is not None:
                     prunable += journal_bytes(journal)
             if prunable < TASK_BYTES:
-                # A completed task still takes TASK_BYTES after pruning, so freeing less is not worth its result.
+                # A completed task still takes TASK_BYTES after pruning, so a smaller gain is not worth losing its
+                # result.
                 # A cancelled task is deleted entirely, which frees those TASK_BYTES.
                 prunable = 0 if state == DONE else TASK_BYTES
             outcome.prunable_bytes = prunable
@@ -536,7 +538,8 @@ class Lifecycle:
         if outcome is not None:
             if outcome.state != FAILED:
                 return
-            self.delete_outcome(task, outcome)  # it had failed with a task of its group, which has been retried since
+            # The final task had failed because a task of its group failed. That task has since been retried.
+            self.delete_outcome(task, outcome)
         if not self._cancel_if_no_room(task, now):
             self._enqueue_after_delay(task, now)
 
@@ -560,7 +563,7 @@ class Lifecycle:
             self.finish(new_delivery(final_task), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, task: Task, now: int) -> bool:
-        """Cancel a final task or a failure handler if its queue would be one too many. Returns True if so."""
+        """Cancel a final task or failure handler whose queue would exceed the queue limit. Returns whether it did."""
         if self.level < LEVEL_ISOLATION or has_room_later(self.ledger, task.queue):
             return False
         self.finish(
@@ -605,7 +608,7 @@ class Lifecycle:
             self.set_timer(now, JOURNAL, serial)
 
     def drop_journal(self, task: Task, now: int) -> None:
-        """Begin to delete a run's journal at once, so that a member that is short of space sees the effect."""
+        """Begin to delete a run's journal now instead of by a timer, so that the space is freed at once."""
         if not task.is_workflow:
             return
         if (journal := self.journals.head(task.id)) is not None:

@@ -37,7 +37,7 @@ _ID: Final = 0x0A
 _QUEUE: Final = 0x12
 _NAME: Final = 0x1A
 _PAYLOAD: Final = 0x22
-_FIELD_HEAD_BYTES: Final = 6  # a tag and a length
+_FIELD_HEAD_BYTES: Final = 6  # the maximum size of a field's tag and length
 
 # The row prefix to scan when listing the tasks in a given state. For any other state, all tasks are scanned.
 _LISTED: Final = {
@@ -77,7 +77,7 @@ def read_options(rows: TaskRows, id_: str) -> Task:
 
 
 def definition_bytes(rows: TaskRows, id_: str) -> int:
-    """Return about the size of an existing task's definition. Listings store this estimate, so it cannot change."""
+    """Estimate the size of an existing task's definition. The index stores the result, so keep the formula as it is."""
     row = TASKS + id_.encode()
     size = len(rows.get(row) or b"")
     if size < PIECE_BYTES:

@@ -2,10 +2,11 @@
 
     B SKIPPED_ID -> QUEUE 0x00 OWNER_ID 0x00 SUBMITTED
 
-The row is kept for as long as the owner exists. The owner's time of submission tells it from a later task with its id.
+The row is kept for as long as the owner exists. SUBMITTED is the owner's submission time, which distinguishes the owner
+from a later task with the same id.
 
-A running task learns the id of a follow-up task before it is known whether that will be skipped, and may store the id.
-Only generated ids are redirected, so nobody can take a name that another program will look up.
+Redirects are needed because a running task may store the id of a follow-up task before it is known whether the
+follow-up will be skipped. Only generated ids are redirected, so no user can capture an id that another program chooses.
 """
 
 from collections.abc import Sequence
@@ -83,7 +84,8 @@ def _count(lifecycle: Lifecycle, row: bytes, value: bytes, sign: int) -> None:
     """Add a redirect's size to the totals and to its queue's usage, or with a `sign` of -1 subtract it."""
     queue = queue_in(value)
     size = sign * len(row + value)
-    finished.count_row(lifecycle.ledger, row, queue, size)  # a redirect is no backlog, since it adds no work
+    # A redirect adds no work, so it is counted with the finished tasks and not with the backlog.
+    finished.count_row(lifecycle.ledger, row, queue, size)
     lifecycle.ledger.totals.bytes += size
     lifecycle.ledger.usage.add(queue, size)
     lifecycle.ledger.write_totals()

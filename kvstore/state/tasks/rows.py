@@ -25,7 +25,7 @@ class TaskRows:
         self._store = store
         self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
         self.size_bytes = 0  # the approximate size of `changes`
-        # The total size of the split values that were read or written. Commands watch it to bound their work.
+        # The total size of the large values that were read or written. Commands check this counter to limit their work.
         self.large_bytes = 0
         self.committed_rows: set[bytes] | None = None  # changed rows, collected while the leader measures backlogs
         self._cached: dict[bytes, bytes] = {}  # the current values of some rows that `put_large` has written

@@ -8,7 +8,7 @@ from typing import Final
 
 TIMERS: Final = b"t"  # the prefix of these rows
 
-# Kinds of timers. schedules.py has one more.
+# The kinds of timers. The kind for schedules is defined in schedules.py.
 DELIVERY: Final = b"d"  # a delayed task becomes ready
 CLEAR: Final = b"c"  # the next batch of a subscription's old messages is removed, after a seek or deletion
 DELETE: Final = b"f"  # a finished task is deleted
@@ -21,7 +21,7 @@ GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, 
 JOURNAL: Final = b"j"  # the next entries of a deleted workflow run's journal are deleted
 
 STEP_BYTES: Final = 2048  # bytes charged against timers.DUE_BYTES_MAX for each task that a timer handles
-NO_TIMER: Final = 0  # in place of a timer's number; the numbers begin at 1
+NO_TIMER: Final = 0  # the timer number that means "no timer"; real timers are numbered from 1
 
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000

@@ -62,8 +62,8 @@ def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:
 def bump_tokens(store: MvccStore, bump: int) -> bool:
     """Raise the counter of fencing tokens in a restored store, so that the tokens of lost attempts do not repeat.
 
-    Returns False if the store has tasks, but its feature level forbids that: each member restores the backup by itself,
-    and one of an earlier release must arrive at the same state.
+    Returns False if the store has tasks but its feature level does not allow raising the counter. Each member restores
+    the backup by itself, and a member of an earlier release must arrive at the same state.
     """
     if not bump:
         return True

@@ -11,11 +11,11 @@ from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, advance_offset
 
-_ID_TAG: Final = b"\x0a"  # of Task.id, which is the first field
+_ID_TAG: Final = b"\x0a"  # the protobuf tag of Task.id, which is the first field
 
 
 def dispatch(lifecycle: Lifecycle, command: TasksFeed, now: int) -> None:
-    """Advance a consumer group's offset, and turn the changes up to there into tasks. Raises KvError."""
+    """Advance a consumer group's offset, and create a task for each change in the command. Raises KvError."""
     # Clearing, deferred keys and the definitions of ordered subscriptions exist from LEVEL_DELIVERY on.
     subscription = lifecycle.ledger.subscriptions.get(command.queue) if lifecycle.level >= LEVEL_DELIVERY else None
     if subscription is not None:

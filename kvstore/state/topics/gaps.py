@@ -102,7 +102,8 @@ def _store_check(lifecycle: Lifecycle, subscription: Subscription, check: Subscr
             if is_covered_by_check:
                 _move_past(offset, check.checked.before_revision - 1)
             else:
-                # The check began after this offset, so skip only what is lost. Without a gap, that revision is 0.
+                # The check began after this offset, so skip only the changes in the gap. If there is no gap,
+                # `last_revision` is 0 and nothing is skipped.
                 _move_past(offset, check.gap.last_revision)
 
     if check.HasField("gap"):
@@ -110,7 +111,7 @@ def _store_check(lifecycle: Lifecycle, subscription: Subscription, check: Subscr
 
 
 def _record_gap(lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
-    """Store a new gap. It includes the previous one, unless that has been reported."""
+    """Store a new gap. If the previous gap has not been reported yet, extend the new gap to include it."""
     gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
     if subscription.HasField("gap"):
         if subscription.is_ordered:

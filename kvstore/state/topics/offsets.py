@@ -37,7 +37,10 @@ def _offset_in(kv: KeyValue) -> Place | None:
 
 
 def offset_of(reader: Reader, subscription: Subscription) -> Place:
-    """Return the offset up to which changes were processed (ordered) or enqueued (group). Revision 0 is the start."""
+    """Return the offset up to which an ordered subscriber has processed changes, or a consumer group has enqueued them.
+
+    An offset with revision 0 stands for the start of the history.
+    """
     if not subscription.is_ordered:
         return subscription.place
     offset = stored_offset(reader, subscription.name)
@@ -69,7 +72,7 @@ async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
 
 
 async def _read(reader: Reader, prefix: bytes, count: int) -> list[KeyValue]:
-    """Return the first keys with a prefix."""
+    """Return up to `count` KeyValues whose keys begin with `prefix`, in key order."""
     scan = reader.scan_latest(prefix, schema.after(prefix))
     budget = reader.budget()
     kvs: list[KeyValue] = []

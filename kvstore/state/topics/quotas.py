@@ -59,7 +59,7 @@ async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], time_slice: Budge
 
 
 def first_exceeded_quota(ledger: Ledger, limits: list[PrefixQuota], added_bytes: int = 0) -> PrefixQuota | None:
-    """Return a quota whose limit the dead letters exceed, with `added_bytes` more."""
+    """Return the first quota that the dead letters would exceed if they grew by `added_bytes`, or None."""
     for quota in limits:
         if dead_letter_bytes(ledger, quota.prefix) + added_bytes > quota.max_bytes:
             return quota

@@ -211,7 +211,7 @@ def _put_offset(write_group: WriteGroup, request: TaskSetSubscriptionRequest) ->
 
 
 async def _fence_subscribers(write_group: WriteGroup, name: str, count: int | None) -> None:
-    """Fence off the first `count` subscribers (all if None) by deleting their lock keys. Older clients stop too.
+    """Delete the lock keys of the first `count` subscribers (all if None), which stops even older clients.
 
     The first subscriber is the active one, and the others are on standby.
     """

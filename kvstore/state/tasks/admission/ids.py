@@ -115,7 +115,11 @@ def _schedule_to_delete(rows: TaskRows, table: AuthTable, user: str, name: str, 
 
 
 def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, queue: str) -> str:
-    """Return the schedule of this queue, or else the one that the user moves to this queue, or else a free name."""
+    """Return the stored name under which to write a schedule.
+
+    The first choice is this queue's schedule with that name. The second is a schedule with that name in another queue,
+    which the user thereby moves to this queue. If there is neither, the result is a name that is not in use.
+    """
     qualified_name = stored_name(name, queue)
     if has_schedule(rows, qualified_name):
         return qualified_name
@@ -123,7 +127,7 @@ def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, que
     matches = _matching_schedules(rows, table, user, name)
     movable = _changeable(table, user, matches)
     if table.is_root(user):
-        # Root may change every schedule, but must not move one out of its creator's reach.
+        # Root may change every schedule, but must not move one to a queue where its creator can no longer change it.
         for old_queue, stored in list(movable.items()):
             creator = _schedule_or_empty(rows, stored).creator
             locks_creator_out = _may_change(table, creator, old_queue) and not _may_change(table, creator, queue)

@@ -98,7 +98,7 @@ def throttle(lifecycle: Lifecycle, group: WriteGroup, queues: Iterable[str], fac
 
 
 def enforce(lifecycle: Lifecycle, group: WriteGroup, command: TaskCommand) -> None:
-    """Raise KvError if the command is throttled. The report of a failure never is, but its error may be shortened."""
+    """Raise KvError if the command is throttled. A failure report always passes, but its error may be shortened."""
     if not _has_level7_rules(lifecycle):
         return
     if command.HasField("complete"):

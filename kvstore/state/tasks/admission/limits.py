@@ -2,8 +2,9 @@
 
 The member that receives a request checks the limits, and apply checks them again, since many requests may be in flight.
 
-A limit that all share would let one team lock out the others. So from LEVEL_TASK_INDEX on, a team that has only a small
-share may go beyond it. For queues and schedules, a team is a prefix with a quota. For workers, it is a user.
+With only a shared limit, one team could lock out the others. So from LEVEL_TASK_INDEX on, the limit may be exceeded by
+a team that uses only a small share of it. For queues and schedules, a team is a prefix with a quota. For workers, a
+team is a user.
 """
 
 from collections import Counter
@@ -81,7 +82,7 @@ def _queues_used(command: TaskCommand, kind: str | None, rows: TaskRows) -> list
 
 
 def _check_limit(noun: str, count: int, limit: int, queues: list[str], has_share: Callable[[int], bool]) -> None:
-    """Raise KvError unless a command that uses these queues may bring a number up to `count`.
+    """Raise KvError unless a command that uses these queues may raise the number of `noun` to `count`.
 
     `has_share` gets the size of a team's share, and returns whether the command's team stays within it.
     """
@@ -103,7 +104,8 @@ def _team(quotas: QuotaChanges | None, queue: str) -> bytes | None:
     prefix = max(quotas.covering(key), default=b"")
     if not prefix.startswith((QUEUE_KEYS, SUBSCRIPTION_KEYS)):
         return None
-    # The key and the queue's name end alike, so cutting the same rest turns the key's prefix into the name's prefix.
+    # The permission key and the queue's name differ only in how they begin. So take the part of the key that follows
+    # the quota's prefix, and remove that part from the end of the name.
     after_prefix = key[len(prefix) :]
     return queue.encode().removesuffix(after_prefix)
 

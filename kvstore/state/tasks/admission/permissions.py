@@ -25,7 +25,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_key
 from kvstore.state.tasks.tables.schedules import read_schedule
 
-_NO_OWNER: Final = ""  # in place of the user who has registered a worker
+_NO_OWNER: Final = ""  # the `user` of a worker for which no owner was recorded
 
 
 def permission_key(queue: str) -> bytes:
@@ -176,9 +176,9 @@ def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identit
 def refuse_taking_tasks_isolated(
     table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger
 ) -> KvError | None:
-    """Like `refuse_taking_tasks`, but a consumer also needs write access, since it takes messages from the others.
+    """Like `refuse_taking_tasks`, but a consumer also needs write access, since it takes other consumers' messages.
 
-    With the setting `workers_need_write`, so does every worker.
+    With the setting `workers_need_write`, every worker needs write access.
     """
     distinct = list(dict.fromkeys(queues))
     if error := refuse_taking_tasks(table, distinct, who, ledger):

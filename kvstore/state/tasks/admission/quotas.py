@@ -21,7 +21,8 @@ from kvstore.state.tasks.options import queues_of
 def backlog_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
     """Return the size of the unfinished tasks, the dead letters and the schedules under a quota of queues."""
     if not ledger.totals.is_indexed:
-        return quota.backlog_bytes  # as the leader has measured it (server/space/old_levels.py)
+        # The ledger does not know the usage yet, so use the leader's measurement (server/space/old_levels.py).
+        return quota.backlog_bytes
     return ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS)) - finished_bytes(ledger, quota)
 
 
@@ -30,7 +31,7 @@ def finished_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
 
 
 def kept_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
-    """Return the part of the finished tasks that retention may not prune."""
+    """Return the size of the finished tasks that retention may not prune."""
     return finished_bytes(ledger, quota) - ledger.usage.prunable_under(quota.prefix.removeprefix(QUEUE_KEYS))
 
 
@@ -66,7 +67,7 @@ def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Li
 def admit_tasks(lifecycle: Lifecycle, group: WriteGroup, new_tasks: Sequence[Task], own_bytes: int = 0) -> None:
     """Check the tasks that a submission would create. Raises KvError.
 
-    `own_bytes` is as for `exceeded_limit`. It lets a group in parts be treated like one request.
+    `own_bytes` is as for `exceeded_limit`. It keeps the earlier parts of a group from counting against its later parts.
     """
     if group.quotas is None:
         return

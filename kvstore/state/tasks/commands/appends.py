@@ -28,7 +28,7 @@ from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
 from kvstore.state.tasks.timer_rows import NO_TIMER
 
-DEPTH_MAX: Final = 50  # levels of children
+DEPTH_MAX: Final = 50  # the maximum nesting depth of child tasks
 # A run whose journal is full can still continue as new, fail or be cancelled: those entries get twice the room.
 _CLOSING_LIMIT_FACTOR: Final = 2
 _CLOSING_KINDS: Final = (JournalEntry.CANCELLING, JournalEntry.CONTINUED, JournalEntry.FAILED)
@@ -75,9 +75,10 @@ def find_run(lifecycle: Lifecycle, request: TaskCompleteRequest) -> tuple[Delive
 
 
 def is_new(lifecycle: Lifecycle, journal: JournalHead, checkpoint: Checkpoint) -> bool:
-    """Whether the entry is no repeat. Raises KvError if the journal has no room for it."""
+    """Whether the checkpoint's entry is not in the journal yet. Raises KvError if the journal has no room for it."""
     entry = checkpoint.entry
-    # `after` is the last entry with this key that the worker knows. If there is a later one, the step is recorded.
+    # `after` is the number of the last entry with this key that the worker knows. If the journal has a later entry with
+    # this key, the step has already been recorded.
     if lifecycle.journals.last_with_key(journal, entry.key) != checkpoint.after:
         return False
     factor = _CLOSING_LIMIT_FACTOR if entry.kind in _CLOSING_KINDS else 1
@@ -124,7 +125,7 @@ def append(
 
 
 def _adopt(lifecycle: Lifecycle, request: TaskCompleteRequest, journal: JournalHead) -> None:
-    """Make the request's tasks children of the run. Raises KvError if the run would never hear from one of them."""
+    """Make the request's tasks children of the run. Raises KvError if the run could not receive a child's outcome."""
     depth = read_options(lifecycle.rows, request.id).parent.depth + 1
     if depth > DEPTH_MAX:
         raise TOO_DEEP.fresh()
@@ -134,7 +135,8 @@ def _adopt(lifecycle: Lifecycle, request: TaskCompleteRequest, journal: JournalH
     for task in request.tasks:
         if lifecycle.has_task(task.id) or lifecycle.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
-        # The child has got another id than the worker chose. Only a worker that reads the new id can follow it.
+        # The id that the worker chose is taken in another queue, so the child has a qualified id. That is allowed only
+        # if the worker reads the new id from the response.
         if task.id.startswith(QUALIFIED_ID):
             if not may_qualify:
                 raise CHILD_EXISTS.fresh()

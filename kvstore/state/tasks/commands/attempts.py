@@ -195,7 +195,7 @@ def finish(lifecycle: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
 
 
 def _correct_start_time(delivery: Delivery, report: TaskCompleteRequest | TaskFailRequest, now: int) -> None:
-    """Correct the start of an attempt that has waited in its worker's buffer."""
+    """Derive an attempt's start time from its reported duration, since the task may have waited in its worker."""
     if not report.HasField("took_ms"):
         return
     listing = delivery.listing
@@ -304,7 +304,7 @@ def _release(
 def _suspend(
     lifecycle: Lifecycle, delivery: Delivery, suspension: Suspension, last_entry: int, now: int
 ) -> "TaskState.ValueType":
-    """Delay a workflow run until its wake time, or until its journal gets an entry after `last_entry`."""
+    """Delay a workflow run until its wake time, or until its journal grows beyond the entry number `last_entry`."""
     # The run has reached a wait, so its earlier failures and its start timeout no longer count.
     delivery.attempt = 0
     delivery.excused = 0

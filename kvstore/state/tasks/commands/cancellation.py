@@ -71,7 +71,7 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
 
 
 def _cancel_unfinished(lifecycle: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
-    """Finish a queued task at once. Only mark a task that is running, or is behind another with its ordering key."""
+    """Cancel a queued task at once. A task that is running or waits for a predecessor is only marked as cancelled."""
     if not is_running(delivery) and not delivery.is_behind:
         lifecycle.ledger.withdraw(delivery)
         return lifecycle.finish(delivery, CANCELLED, now)

@@ -97,7 +97,7 @@ def _remove_queued(lifecycle: Lifecycle, queue: Queue, limit: int, now: int) -> 
 
 
 def _next_page(lifecycle: Lifecycle, queue: Queue, limit: int) -> list[Delivery]:
-    """Return the scan's next unfinished tasks. Their ids look like the subscription's, but their queues may differ."""
+    """Return the next unfinished tasks whose ids have the subscription's prefixes. Some may be in other queues."""
     subscription_name = queue.name.removeprefix(SUBSCRIPTION_QUEUE)
     cursor = queue.row.clearing.encode()
     for id_prefix in sorted(map(str.encode, message_prefixes(subscription_name))):

@@ -1,4 +1,4 @@
-"""Deleting finished tasks before their time: on request, or by pruning (server/space/retention.py).
+"""Deleting finished tasks before their retention ends: on request, or by pruning (server/space/retention.py).
 
 Pruning frees the payload, the result and the journal of a completed task. If the program has chosen the task's id, the
 rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing. A cancelled task
@@ -99,7 +99,8 @@ def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
             continue
         task = read_task(lifecycle.rows, id_)
         lifecycle.drop_journal(task, now)
-        if outcome.state == CANCELLED or is_generated_at(id_, task.submitted):  # no program has chosen a generated id
+        # No program will submit a generated id again, so such an id need not stay taken.
+        if outcome.state == CANCELLED or is_generated_at(id_, task.submitted):
             _delete(lifecycle, task, outcome, now)
         else:
             _keep_only_id(lifecycle, task, outcome)

@@ -66,7 +66,7 @@ def index_more(lifecycle: Lifecycle, _: TasksIndex, now: int) -> None:
 
 
 def _count_finished(lifecycle: Lifecycle) -> None:
-    """Count the next redirects, or after those the next finished tasks."""
+    """Count the next page of redirects or, once all redirects are counted, the next page of finished tasks."""
     ledger = lifecycle.ledger
     bytes_limit = lifecycle.rows.large_bytes + STEP_BYTES_MAX
     table = ENDS if ledger.totals.counted_until >= ENDS else REDIRECTS
@@ -91,7 +91,7 @@ def _count_task(lifecycle: Lifecycle, id_: str) -> None:
 
 
 def _index_rows(lifecycle: Lifecycle, now: int) -> None:
-    """Index the next tasks, or after those the next schedules."""
+    """Index the next page of tasks or, once all tasks are indexed, the next page of schedules."""
     totals = lifecycle.ledger.totals
     bytes_limit = lifecycle.rows.large_bytes + STEP_BYTES_MAX
     table = SCHEDULES if totals.indexed_until >= SCHEDULES else TASKS

@@ -49,7 +49,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
     lifecycle.delete_outcome(task, outcome)
     response = TaskRetryResponse()
     if journal_head is not None:
-        # Tell the caller whether the run has undone steps, and resume the run through an entry in its journal.
+        # Report whether the run has compensated (undone) any steps, and resume the run with an entry in its journal.
         response.has_compensated = journal_head.has_compensated and outcome.state != DONE
         journal_head.is_cancelled = False
         journal_head.has_compensated = False

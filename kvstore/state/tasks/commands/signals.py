@@ -94,7 +94,8 @@ def _journal_to_signal(lifecycle: Lifecycle, group: WriteGroup, id_: str) -> Jou
     if has_finished(lifecycle.rows, id_) and not is_dead_letter(lifecycle.rows, id_):
         raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the run {id_} has finished, and takes no more signals")
 
-    # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
+    # A suspended run may need a signal to finish and so to shrink the backlog. Quotas therefore refuse only the signals
+    # to runs that are not suspended.
     if group.quotas is not None and not _is_suspended(lifecycle, id_):
         admit_tasks(lifecycle, group, [Task(queue=queue)])  # a signal is admitted if a new task would be
     level7_quotas.throttle(lifecycle, group, [queue], level7_quotas.HARD_LIMIT_FACTOR)

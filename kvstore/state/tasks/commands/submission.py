@@ -95,7 +95,8 @@ def _tasks_to_admit(
 ) -> list[Task]:
     """Return the tasks for which the quotas of their queues must have room.
 
-    A subscriber that submits tasks as it drains its backlog is exempt. Only level 7 may throttle it, with a KvError.
+    A subscriber that submits tasks as it drains its backlog is exempt. At feature level 7, such a subscriber may still
+    be throttled, in which case this function raises KvError.
     """
     if write_group.quotas is None:
         return []
@@ -132,7 +133,7 @@ def duplicate_positions(lifecycle: Lifecycle, submitted: Sequence[Task], new: Se
 def _new_tasks(lifecycle: Lifecycle, request: TaskSubmitRequest) -> Sequence[Task]:
     """Return the tasks that the request adds. There are none if it is a retry of a request that was applied."""
     if lifecycle.level < LEVEL_DELIVERY:
-        # These levels judge the whole request by its first task.
+        # At these feature levels, the whole request counts as a retry if its first task exists.
         if request.tasks and lifecycle.has_task(request.tasks[0].id):
             return []
         return request.tasks
@@ -140,7 +141,7 @@ def _new_tasks(lifecycle: Lifecycle, request: TaskSubmitRequest) -> Sequence[Tas
     new = unknown_tasks(lifecycle.is_duplicate, _without_known_groups(lifecycle, request.tasks))
     receipt = _receipt_name(lifecycle, request)
     has_receipt = receipt is not None and lifecycle.rows.get(_RECEIPTS + receipt.encode()) is not None
-    # If none of its tasks is left, the request counts as a new submission that reuses the ids.
+    # If all of the request's tasks have been deleted, it counts as a new submission that reuses their ids.
     if has_receipt and any(map(lifecycle.is_duplicate, request.tasks)):
         return []
     return new
@@ -162,7 +163,8 @@ def _create(lifecycle: Lifecycle, submitted: Sequence[Task], new: Sequence[Task]
     A task that is skipped for its unique key gets the id of the task that stands in for it. For example, if the tasks
     `a` and `b` of one request share a unique key, only `a` is created, and the result is ["a", "a"].
     """
-    # Older levels pass the duplicates on too. They create `b` if `a` exists already but no longer owns the key.
+    # Older feature levels also pass the duplicates to `create_all`. In the example above, they therefore create `b` if
+    # `a` exists already but no longer owns the unique key.
     candidates = new if lifecycle.level >= LEVEL_TRANSACTIONS else _without_known_groups(lifecycle, submitted)
     resulting_ids = lifecycle.create_all(candidates, now)
     if len(candidates) == len(submitted):

@@ -125,7 +125,7 @@ def _enforce_run_timeout(lifecycle: Lifecycle, token: int, now: int) -> None:
 
 
 def _expire_early(lifecycle: Lifecycle, timers: Sequence[bytes], bytes_limit: int, now: int) -> None:
-    """Delete finished tasks before their time to free space, as the levels before LEVEL_TASK_INDEX do."""
+    """Delete finished tasks before their retention ends, to free space. Only levels below LEVEL_TASK_INDEX do this."""
     for timer in timers:
         if lifecycle.rows.large_bytes >= bytes_limit:
             break
@@ -197,7 +197,7 @@ def _delete_finished(lifecycle: Lifecycle, id_: str, timer: bytes, now: int) -> 
 
 
 def _enforce_start_timeout(lifecycle: Lifecycle, id_: str, number: int, now: int) -> None:
-    """Fail a task that has never started, if `number` is still the timer of its start timeout (`late`)."""
+    """Fail a task that has never started. `number` must match `late`, the number of its current start timer."""
     delivery = lifecycle.ledger.find(id_)
     if delivery is None or delivery.task.late != number:
         return

@@ -61,7 +61,7 @@ _LAST_OF_ORDERING_KEY: Final = b"l"
 _QUEUES: Final = b"q"
 _WORKERS: Final = b"o"
 _ID: Final = Struct(">q")
-_ITEM_TAG: Final = b"\x12"  # of Delivery.item
+_ITEM_TAG: Final = b"\x12"  # the protobuf tag of Delivery.item
 _FIRST_ATTEMPT: Final = b"\x20\x01\x28"  # Delivery.attempt = 1, and the tag of Delivery.number
 _NO_LIMIT: Final = 2**60
 _OPENED_MAX: Final = 1000  # maximum number of queues that `unblocked_queues` returns
@@ -168,7 +168,7 @@ class Ledger:
         return queue
 
     def next_number(self) -> int:
-        """Draw from the one counter that numbers fencing tokens, timers and waiting tasks."""
+        """Return the next value of the counter that numbers fencing tokens, timers and waiting tasks."""
         number = self.totals.number = self.totals.number + 1
         return number
 
@@ -256,7 +256,8 @@ class Ledger:
                 trailing = Delivery(hold_ms=run_timeout_ms, since=now)
                 _set_worker(trailing, worker, now)
                 trailing_fields[worker.id] = trailing.SerializeToString()
-            token += 2  # like `enqueue`, which draws a rank in the queue and then a fencing token
+            # Use up two numbers, as `enqueue` does: one for the rank in the queue, and one for the fencing token.
+            token += 2
             count += 1
             id_ = task_id.encode()
             encoded = b"".join(

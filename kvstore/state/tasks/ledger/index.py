@@ -27,20 +27,21 @@ PRUNABLE: Final = 8  # in the index, this is added to the state of the tasks tha
 
 ALL: Final = b"a\0\0\0\0"  # a selection is a letter and a hash of four bytes, which is zero where none is needed
 WORKFLOWS: Final = b"w\0\0\0\0"
-BY_NAME: Final = b"n"  # a hash follows
+BY_NAME: Final = b"n"  # the letter of a selection by name; `selection` appends the hash
 BY_PARENT: Final = b"p"
 
 TIME: Final = Struct(">Q")
 PRESENT: Final = b""  # the `value` with which `write_rows` adds rows
 ABSENT: Final[bytes | None] = None  # the `value` with which it removes them
 _HASH: Final = Struct(">I")
-_HEAD: Final = Struct(">QI")  # of a listing: the inverted time, and the bytes of the definition that pruning frees
+# The start of a listing: the inverted submission time, and how many bytes of the definition pruning would free.
+_HEAD: Final = Struct(">QI")
 _SELECTION_BYTES: Final = len(ALL)
 _STATE_PREFIXES: Final = [b"y" + bytes((state,)) for state in range(2 * PRUNABLE)]
 
 
 def selection(kind: bytes, text: str) -> bytes:
-    """Return the selection for a name or a parent's id. Different texts may share one, so readers check the task."""
+    """Return the selection for a name or a parent's id. Hashes may collide, so readers must check each task."""
     return kind + _HASH.pack(crc32(text.encode()))
 
 
@@ -62,7 +63,7 @@ def listing_of(task: Task, size: int, submitted: int) -> bytes:
     """Return the listing of a task whose definition has `size` bytes."""
     id_ = task.id
     name = task.name
-    # Pruning deletes a task with a generated id whole, and keeps the id and the name of any other.
+    # Pruning deletes a task entirely if its id was generated. Any other task keeps its id and its name.
     is_generated = is_generated_at(id_, submitted)
     prunable = size + TASK_BYTES if is_generated else max(size - len(id_) - len(name), 0)
 
@@ -94,7 +95,7 @@ def prunable_definition_bytes(listing: bytes) -> int:
 
 
 def position(listing: bytes, id_: str) -> bytes:
-    """Return the end of a task's rows, by which the tasks of all series are ordered."""
+    """Return the suffix of a task's row keys, by which the tasks of all series are ordered."""
     return listing[: TIME.size] + id_.encode()
 
 
@@ -105,6 +106,6 @@ def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, val
         rows.put_indexes(all_series, listing[:8] + id_.encode(), value)  # `position`, inlined for speed
 
 
-@lru_cache(maxsize=1024)  # most tasks have the queue and the name of a recent one
+@lru_cache(maxsize=1024)  # most tasks have the same queue and name as a recent task
 def _all_series(state: int, selected: bytes, queue: str) -> tuple[bytes, ...]:
     return tuple([series(state, part, queue) for part in _split_selections(selected)])

@@ -116,7 +116,7 @@ class Queue:
             return False
         if not row.rate:
             return True
-        burst = max(0, SECOND - self.interval)  # the starts of one second may happen at once
+        burst = max(0, SECOND - self.interval)  # allow a burst of up to one second's worth of starts
         return row.next <= now + burst  # `next` is the time of the next start at an even pace
 
     @property

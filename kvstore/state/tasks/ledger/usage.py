@@ -1,7 +1,7 @@
 """How many bytes each queue stores, for the quotas of queues. From LEVEL_TASK_INDEX on.
 
     v QUEUE               -> BYTES PRUNABLE
-    F QUEUE               -> BYTES 0           the part that has completed or was cancelled, for finished.py
+    F QUEUE               -> BYTES 0           the bytes of completed and cancelled tasks, for finished.py
     V QUEUE               -> SCHEDULES 0       the number of its schedules, for limits.py
 
 The bytes are those of the queue's indexed tasks with their results, errors and journals, of its schedules, and of its
@@ -17,7 +17,8 @@ _USAGE: Final = b"v"
 FINISHED: Final = b"F"
 SCHEDULE_COUNTS: Final = b"V"
 _SIZES: Final = Struct(">qq")
-_SUMS_MAX: Final = 4096  # the sums of removed quotas are forgotten only when there are this many
+# The cache of sums by prefix is emptied when it reaches this size. That drops the sums for quotas that were removed.
+_SUMS_MAX: Final = 4096
 
 
 @final
@@ -32,7 +33,7 @@ class Usage:
         self.changed: set[str] = set()  # the queues whose rows `flush` must write
         self._sums: dict[bytes, int] = {}  # caches `under`
         self._prunable_sums: dict[bytes, int] = {}  # caches `prunable_under`, for the same prefixes
-        self._prefix_lengths: set[int] = set()  # of the prefixes in `_sums`
+        self._prefix_lengths: set[int] = set()  # the lengths of the prefixes in `_sums`
         for row, value in all_rows(rows, kind):
             queue = row.removeprefix(kind).decode()
             self.stored[queue], self.prunable[queue] = _SIZES.unpack(value)

@@ -22,7 +22,7 @@ _ALIASES: Final = b"A"
 
 
 def read_aliases(rows: TaskRows, id_: str) -> tuple[bytes, list[str]]:
-    """Return the prefix of an id's rows, which a queue's name follows, and the queues that have had the plain id."""
+    """Return the row prefix `A ID 0x00` for an id, and the queues in which a task has had that plain id."""
     row = _ALIASES + id_.encode()
     prefix = row + b"\0"
     if "\0" in id_:  # no task has such an id, and `row` could be mistaken for `A ID 0x00 QUEUE`
@@ -44,7 +44,7 @@ def count_alias(rows: TaskRows, task: Task, change: int, now: int = 0) -> None:
 
 def _count_qualified(rows: TaskRows, task: Task, change: int) -> None:
     plain_id = asked_id(task.id)
-    # Messages and failure handlers have reserved ids too, but nobody has chosen those.
+    # The ids of messages and failure handlers may have the same prefix, but they replace no id that a submitter chose.
     if is_subscription(task.queue) or task.id != qualified(task.queue, plain_id):
         return
 

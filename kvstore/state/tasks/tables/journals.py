@@ -4,7 +4,8 @@
     j SERIAL NUMBER       -> JournalEntry
     m SERIAL KEY          -> NUMBER            the last entry that a worker has written with this key
 
-Entries are stored under the run's serial number, so a new run may take the id while a timer still deletes them.
+Entries are stored under the run's serial number. So a new run may reuse the id of a deleted run while a timer is still
+deleting the old run's entries.
 
 The head counts three sorts of entries. *Records* are written by the run's worker, *signals* are sent by clients, and
 *notices* are added by the cluster, such as the outcome of a child. `record_bytes` includes the notices. Entries are

@@ -153,10 +153,11 @@ class Schedules:
         self._ledger.totals.schedules -= 1
 
     def _count(self, schedule: TaskSchedule, size: int) -> None:
-        """Count the bytes of a schedule that was written, or with a negative `size` of one that was deleted."""
+        """Add the size of a written schedule to the totals and the usage. `size` is negative for a deleted schedule."""
         totals = self._ledger.totals
         totals.bytes += size
-        # After an upgrade, a scan counts the existing schedules (indexing.py). Leave it those that it has not reached.
+        # After an upgrade, a scan counts the existing schedules (indexing.py). Skip a schedule that the scan has not
+        # reached yet, or it would be counted twice.
         if totals.is_indexed or _row(schedule.name) < totals.indexed_until:
             self._ledger.usage.add(schedule.task.queue, size)
             self._ledger.schedule_counts.add(schedule.task.queue, 1 if size > 0 else -1)
