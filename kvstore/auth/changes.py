@@ -66,7 +66,7 @@ class AuthChanges:
         self.tokens.append(TokenChange(user))
 
     def _write_users(self, users: list[User]) -> Mapping[str, User]:
-        """Write the rows of these users, and return all users with these replaced."""
+        """Write the rows of these users, and return a copy of the table's users that includes the changes."""
         all_users = dict(self.table.users)
         for user in users:
             name = user.name.decode()

@@ -121,9 +121,11 @@ def integer_claim(claim: object) -> int | None:
 
 def _public_keys(pem: bytes) -> list[PublicKeyTypes]:
     """Parse public keys. As in etcd, the file may instead hold a certificate, such as the server's own."""
-    if b"-----BEGIN CERTIFICATE-----" in pem:  # only the first one counts, since the others are those of its CAs
+    # Only the first certificate in the file is used. The others belong to the CAs that have signed it.
+    if b"-----BEGIN CERTIFICATE-----" in pem:
         return [load_pem_x509_certificate(pem).public_key()]
-    blocks = _PUBLIC_KEY.findall(pem) or [pem]  # without a block, the parser reports what is wrong with the file
+    # If no PEM block is found, pass the whole file to the parser, so that it reports what is wrong.
+    blocks = _PUBLIC_KEY.findall(pem) or [pem]
     return [load_pem_public_key(block) for block in blocks]
 
 

@@ -6,9 +6,9 @@ later: a write is checked when its log entry is applied, and a read against the 
 
     anybody       no token is needed
     by_message    a stream whose service checks each message
-    inside        made of ordinary requests in the name of the caller (services/loopback.py), and each is checked
+    inside        the service makes ordinary requests for the caller (services/loopback.py), and each is checked
     any_user      a user that exists
-    keys          a user identified at the newest auth revision; the service and apply check the keys
+    keys          a user identified at the newest auth revision; the permissions for the keys are checked later
     root          a user with the role root
     backup        a user with the role root or kvstore/backup
 """
@@ -76,7 +76,7 @@ def _user_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None
 
 
 def _change_password(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-    """Users may change their own password. The service demands the current one."""
+    """Users may change their own password. The service then requires their current password."""
     if who.user and who.user == AuthUserChangePasswordRequest.FromString(request).name:
         return table.refuse_user(who)
     return table.refuse_root(who)
@@ -230,9 +230,10 @@ METHODS: Final[dict[str, Rule]] = {
 }
 
 
+# The rules that let a call through to its service even if it has no token.
 WITHOUT_TOKEN: Final = frozenset((anybody, by_message, inside))
 
-# The methods that also work without a quorum, and whose rule is therefore the final decision.
+# These methods also work without a quorum. No later check follows, so their rule is the final decision.
 DECIDED_BY_RULE: Final = frozenset(
     [
         "/etcdserverpb.Maintenance/Status",
@@ -248,6 +249,7 @@ DECIDED_BY_RULE: Final = frozenset(
 
 
 def refusal(method: str, table: AuthTable, who: Identity, request: bytes) -> KvError | None:
+    """Apply the method's rule. Return the reason for a refusal, or None if the call may proceed."""
     try:
         return METHODS[method](table, who, request)
     except DecodeError:

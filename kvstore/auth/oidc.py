@@ -16,7 +16,8 @@ from kvstore.errors import TOKEN_EXPIRED, KvError, token_refused
 
 ALGORITHMS: Final = tuple(name for name in SIGN_METHODS if not name.startswith("HS"))  # HS* uses a shared secret
 TOKEN_BYTES_MAX: Final = 16 << 10
-REFUSED_MAX: Final = 512  # cached refusals; few, because anybody can fill this cache with large tokens
+# The most refusals that are cached. The limit is low, because anybody can fill this cache with large tokens.
+REFUSED_MAX: Final = 512
 KEYS_MAX: Final = 100
 RSA_BITS_MIN: Final = 2048
 UNKNOWN_KEY: Final = token_refused("its signing key is not among the issuer's keys")
@@ -42,12 +43,15 @@ class _Key(NamedTuple):
 
 @final
 class OidcTokens:
+    """Verifies the tokens of one issuer, and caches the results until the issuer's keys change."""
+
     def __init__(self, options: OidcOptions) -> None:
         self._options = options
         self._keys: dict[str, _Key] = {}  # by `text`
         # Refusals have a cache of their own, so that a flood of bad tokens does not evict the good ones.
         self._verified: dict[str, Verified] = {}
-        self._refused: dict[str, KvError | None] = {}  # None: the token is a member's own
+        # The value None marks a JWT that a kvstore member has issued, which this class neither accepts nor refuses.
+        self._refused: dict[str, KvError | None] = {}
 
     def use_keys(self, key_set: Any) -> None:
         """Replace the keys with those of a parsed JSON Web Key Set. Raises ValueError if none is usable."""
@@ -67,7 +71,11 @@ class OidcTokens:
         return token in self._verified
 
     def verdict(self, token: str) -> Verified | KvError | None:
-        """Verify all but the token's times. Return None for another kind of token, such as a member's own."""
+        """Verify the token's signature and claims, and return the result or the reason for a refusal.
+
+        The result is cached, so the period of validity is not checked here but in `refusal`. Returns None if the token
+        is not an OIDC token, for example because a kvstore member has issued it.
+        """
         verified = self._verified.get(token)
         if verified is not None:
             return verified
@@ -104,7 +112,7 @@ class OidcTokens:
         except _PARSING_ERRORS:
             return token_refused("it is not a well-formed JWT")
         if claims.get("iss") != self._options.issuer:
-            if "revision" in claims:  # only a member's own tokens have this claim
+            if "revision" in claims:  # only the tokens that kvstore members issue have this claim
                 return None
             return OTHER_ISSUER
 

@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import final
 
-Interval = tuple[bytes, bytes | None]  # [low, high); None: no upper end
+Interval = tuple[bytes, bytes | None]  # [low, high), where a `high` of None means no upper end
 
 
 @final
@@ -21,7 +21,7 @@ class Ranges:
     def _append(self, low: bytes, high: bytes | None) -> None:
         """Add an interval that begins no earlier than the last one, and join the two if they touch.
 
-        Two permissions together may cover a range that neither covers alone.
+        They must be joined, because two permissions together may cover a range that neither covers alone.
         """
         if self._highs:
             last_high = self._highs[-1]

@@ -28,12 +28,12 @@ class OidcOptions(NamedTuple):
     claim: str = "sub"  # the claim that names the user
     prefix: str = "oidc:"  # precedes the claim in the user's name
     skew: float = 30.0  # seconds for which a token is accepted before and after its validity
-    keys_url: str = ""  # empty if it is discovered
+    keys_url: str = ""  # the URL of the issuer's key set, or empty to find it by OIDC discovery
     ca_file: Path | None = None
     token_file: Path | None = None  # holds a bearer token for our requests to the issuer
     header: str = ""  # the HTTP header in which a proxy passes the token, in lower case
-    requires_email_verified: bool = True  # if not, a token may lack that claim
-    flag_prefix: str = "oidc"  # begins the names of this issuer's settings
+    requires_email_verified: bool = True  # if False, a token may lack the claim email_verified
+    flag_prefix: str = "oidc"  # the prefix of the command-line flags that configure this issuer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

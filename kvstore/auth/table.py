@@ -1,7 +1,8 @@
 """AuthTable: the users and roles at one point of the log, and what they are allowed to do.
 
-A table never changes. Apply creates a new table (changes.py), which becomes visible together with the write batch that
-holds its rows. So the permissions for a read always come from the same state as the data.
+A table never changes. Applying a log entry that changes users or roles creates a new table (changes.py), which becomes
+visible together with the write batch that holds its rows. So the permissions for a read always come from the same state
+as the data. The rows are:
 
     state        -> enabled, revision
     strict       -> (empty) present while workers need write permission
@@ -172,7 +173,10 @@ class AuthTable:
         return None
 
     def readable(self, name: str, low: bytes, high: bytes | None, *, or_writable: bool = False) -> list[Interval]:
-        """Return the parts of [low, high) that the user may read, in order."""
+        """Return the parts of [low, high) that the user may read, in order.
+
+        With `or_writable`, the result also includes the parts that the user may only write.
+        """
         if not self.enabled or self.is_root(name):
             return [(low, high)]
         allowed = self._allowed_of(name)

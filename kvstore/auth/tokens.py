@@ -60,7 +60,8 @@ class SimpleTokens:
         self._ttl = ttl
         self._ttl_ns = int(ttl * 1e9)
         self._tokens: dict[bytes, _Token] = {}  # by digest, ordered from the least to the most recently used
-        self.remembered: dict[str, bytes] = {}  # the digests of tokens that were valid, by their whole text
+        # A cache for `recall`. It maps the whole text of a token that has been accepted before to its digest.
+        self.remembered: dict[str, bytes] = {}
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -87,8 +88,11 @@ class SimpleTokens:
         return None if token is None else token.who.user
 
     def remember(self, whole_token: str, random_part: str) -> None:
-        """Keep the digest of a valid token for `recall`, since parsing and hashing it cost as much as a read."""
-        if len(self.remembered) > 2 * len(self._tokens):  # most entries are of tokens that no longer exist
+        """Cache the digest of a valid token for `recall`.
+
+        Parsing and hashing the token on every request would cost as much as reading a key.
+        """
+        if len(self.remembered) > 2 * len(self._tokens):  # most entries belong to tokens that no longer exist
             self.remembered.clear()
         self.remembered[whole_token] = digest(random_part)
 

@@ -37,7 +37,7 @@ class Access:
         origins: frozenset[str] = frozenset(),
         token_header: str = "",
     ) -> None:
-        """Set the rules.
+        """Wrap the two applications, and set which hosts and origins may reach them.
 
         gateway: None if /v3/ is not served.
         hosts, origins: the allowed values; "*" allows all. An empty set allows all hosts, but no foreign origin.

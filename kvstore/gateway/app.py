@@ -50,7 +50,7 @@ class Handovers:
     """A member's two HTTP/1.1 servers: `clients` serves everything, and `metrics` only metrics and health."""
 
     def __init__(self, config: "ServerConfig", server: "KvServer", local: "LocalMethods") -> None:
-        """Call this on the event loop. local: the RPC methods, for the JSON gateway."""
+        """Call this on the event loop. `local` holds the RPC methods that the JSON gateway calls."""
         pages = Pages(server, local.counts)
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max)
@@ -72,7 +72,7 @@ class Pages:
     """The endpoints outside /v3/, except for the web UI."""
 
     def __init__(self, server: "KvServer", counts: Counts | None = None) -> None:
-        """counts: the counters of the RPC server that serves clients."""
+        """`counts` holds the counters of the RPC server that serves clients."""
         self._server = server
         self.health = Health(server)
         self.metrics = Metrics(server, self.health, counts)

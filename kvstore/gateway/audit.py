@@ -10,7 +10,7 @@ from kvstore.server.audit.stream import AuditStream, timestamp
 
 
 def audited(app: Any, stream: AuditStream | None) -> Any:
-    """Wrap an ASGI application, if the audit stream is on."""
+    """Wrap an ASGI application, so that its responses are audited. Without a stream, return it unchanged."""
     if stream is None:
         return app
 
@@ -26,7 +26,7 @@ def audited(app: Any, stream: AuditStream | None) -> Any:
 
 
 def _is_rpc_response(scope: Any, message: Any) -> bool:
-    """Return whether the JSON gateway has responded, in which case the RPC has its own event."""
+    """Return whether the JSON gateway has responded, in which case the call is audited as an RPC."""
     return scope["path"].startswith("/v3") and JSON in message["headers"]
 
 

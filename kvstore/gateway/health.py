@@ -111,7 +111,9 @@ class Health:
             if not has_passed:
                 is_healthy = False
                 report += f"[-]{name} failed: {reason}\n"
-            elif name != "fitness":  # etcd lacks this check, and a healthy member's body is the same as etcd's
+            # The fitness check is listed only when it fails. etcd has no such check, and the response of a healthy
+            # member must be the same as etcd's.
+            elif name != "fitness":
                 report += f"[+]{name} ok\n"
 
         if not is_healthy:
@@ -147,7 +149,10 @@ class Health:
         return ""
 
     async def _fitness(self) -> str:
-        """Fail if the member is stalled. A slow one passes: it serves clients, and must not block a rolling update."""
+        """Fail if the member is stalled.
+
+        A member that is only slow passes, because it still serves clients and must not block a rolling update.
+        """
         fitness = self._server.node.fitness
         if fitness.condition is Condition.STALLED:
             return f"member {self._server.config.name} is {fitness.problem}"

@@ -34,10 +34,12 @@ WAITING_MAX: Final = 20_000  # maximum number of connections waiting for app.py 
 
 @final
 class HttpPorts:
+    """Opens and closes a member's HTTP/1.1 ports, and loads their servers on first use."""
+
     def __init__(
         self, config: "ServerConfig", server: "KvServer", tls: "ServerTls | None", local: "LocalMethods"
     ) -> None:
-        """local: the RPC methods, for the JSON gateway."""
+        """`local` holds the RPC methods that the JSON gateway calls."""
         self._config = config
         self._server = server
         self._tls = tls

@@ -23,11 +23,11 @@ class Config:
     def suspicion_seconds(self, members: int, confirmed: int) -> float:
         """Return how long a member stays suspected before it is declared dead.
 
-        members: the cluster size, including this member. confirmed: how many other members have confirmed the
-        suspicion.
+        `members` is the size of the cluster, including this member. `confirmed` is the number of other members that
+        have confirmed the suspicion.
         """
         shortest = self.suspicion_factor * max(1.0, log10(members)) * self.probe_interval
-        possible_confirmations = members - 2  # all but the suspect and its first accuser
+        possible_confirmations = members - 2  # excludes the suspect and the member that first suspected it
         if self.confirmations > possible_confirmations:
             return shortest  # the cluster is too small for that many confirmations
         longest = shortest * self.suspicion_stretch

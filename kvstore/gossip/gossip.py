@@ -33,7 +33,7 @@ class Record:
 class _Suspicion:
     began: float
     ends: float  # time at which the suspect is declared dead; each new accuser makes it earlier
-    accusers: set[int]
+    accusers: set[int]  # the members that have reported this suspicion
 
 
 @dataclass(slots=True)
@@ -158,8 +158,9 @@ class Gossip:
         if probe.answered:
             self._change_health_score(-1)
         elif record.state is not State.DEAD:
-            # A helper that cannot reach the target either sends a NACK. If three helpers were asked and one NACK has
-            # come, two more members seem unreachable. The fault is then probably local, and the score rises by two.
+            # A helper sends a NACK if its own ping gets no ack. So a helper that has sent nothing seems unreachable
+            # too, which suggests that the fault is this member's. The score rises by one for each such helper, or by
+            # one if no helper was asked.
             penalty = probe.helpers - probe.nacks if probe.helpers else 1
             self._change_health_score(penalty)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
@@ -180,7 +181,7 @@ class Gossip:
         return messages
 
     def _finish_indirect_ping(self, number: int, outcome: Kind) -> list[Message]:
-        """Report the outcome to the requester, unless that has left the cluster."""
+        """Report the outcome to the requester, unless the requester has left the cluster."""
         indirect = self._indirect_pings.pop(number)
         if indirect.requester not in self.records:
             return []
@@ -249,7 +250,7 @@ class Gossip:
         record = self.records.get(member)
         if record is None or incarnation < record.incarnation:
             return
-        # Within one incarnation, only a worse state is news: ALIVE < SUSPECT < DEAD.
+        # Within one incarnation, an update counts only if its state is worse: ALIVE < SUSPECT < DEAD.
         if incarnation == record.incarnation and state <= record.state:
             if state is State.SUSPECT and record.state is State.SUSPECT:
                 self._confirm_suspicion(update)
@@ -275,7 +276,7 @@ class Gossip:
             self.on_change(member, old_state, state)
 
     def _confirm_suspicion(self, update: Update) -> None:
-        """Shorten a suspicion that one more member shares, and pass that on."""
+        """If the update comes from a new accuser, shorten the suspicion and broadcast the update."""
         suspicion = self._suspicions[update.member]
         accusers = suspicion.accusers
         if update.by not in accusers and len(accusers) <= self.config.confirmations:

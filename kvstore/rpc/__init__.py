@@ -39,7 +39,9 @@ FRONT_VARIABLE: Final = "KVSTORE_RPC"
 _NATIVE_NAMES: Final = ("native", "nghttp2")
 
 _chosen: list[str] = []  # holds the name of this process's default implementation, once it is chosen
-_grpcio_pids: set[int] = set()  # this process and its ancestors, if they have made a channel of grpcio
+# The IDs of the processes that have created a grpcio channel. A forked child inherits the set, and so can tell that
+# grpcio was in use before the fork.
+_grpcio_pids: set[int] = set()
 
 
 def choose_front(name: str) -> None:

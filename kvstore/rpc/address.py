@@ -15,8 +15,10 @@ from kvstore.rpc.certificate_address import is_address
 from kvstore.rpc.names import look_up
 
 UNIX: Final = "unix:"
-HEAD_START_SECONDS: Final = 0.25  # how long one of a host's addresses is tried before the next one joins the race
-RACE_SECONDS: Final = 0.5  # all addresses are tried within this time, which is half of a connection attempt
+# A host may have several addresses. Each is tried for this long before the next one is tried in parallel.
+HEAD_START_SECONDS: Final = 0.25
+# The attempts on all addresses begin within this time, which is half of the default connect timeout.
+RACE_SECONDS: Final = 0.5
 
 
 def host_port(target: str) -> str:
@@ -70,7 +72,7 @@ def host_of(address: str) -> str:
 async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], skipped: int = 0, **options: Any) -> None:
     """Open a connection. `options` are passed to `loop.create_connection`.
 
-    skipped: how many of the host's addresses to move to the end.
+    If the host has several addresses, the first `skipped` of them are tried last.
     """
     loop = asyncio.get_running_loop()
     if is_unix(address):
@@ -127,7 +129,8 @@ async def _race(candidates: Sequence[Any]) -> socket.socket:
         for task in running:
             task.cancel()
         try:
-            await asyncio.gather(*running, return_exceptions=True)  # the loop must forget a socket before it is closed
+            # Wait for the cancelled attempts, because the event loop must stop watching a socket before it is closed.
+            await asyncio.gather(*running, return_exceptions=True)
         except asyncio.CancelledError:
             winner = None  # nobody will receive this socket, so it is closed too
             raise

@@ -113,7 +113,7 @@ class Admission:
 
     async def admits_address(self, transport: Any) -> bool:
         """Return whether the certificate matches the client's address. This can take seconds."""
-        host = transport.get_extra_info("peername")[0]  # of (host, port, ...)
+        host = transport.get_extra_info("peername")[0]  # the peer name is (host, port, ...)
         reason = await certificate_address.refusal(transport.get_extra_info("peercert"), host)
         return _admit_or_log(transport, reason)
 

@@ -1,8 +1,10 @@
 """Looks host names up, so that a slow name server delays a connection and does not prevent it.
 
-With one dead name server, every lookup takes longer than a connection attempt may. So a lookup outlives the attempt
-that began it, and later attempts share its result. The result is kept in proportion to the time that it took, so with
-a healthy name server, every attempt sees the current addresses.
+If one of the name servers is down, every lookup takes longer than the timeout of a connection attempt. A lookup
+therefore continues after the attempt that began it has timed out, and later attempts share its result.
+
+Only the result of a slow lookup is cached, for a time in proportion to the lookup's duration. So while the name servers
+are healthy, every attempt sees the current addresses.
 """
 
 import asyncio
@@ -16,7 +18,7 @@ KEPT_FACTOR: Final = 2  # a result is kept for this multiple of the time that it
 
 _Lookup = asyncio.Task[Sequence[Any]]
 
-# Weak, so that a closed event loop leaves nothing behind.
+# The running and cached lookups. The references are weak, so that those of a closed event loop are freed.
 _lookups: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str, int], _Lookup]] = WeakValueDictionary()
 
 

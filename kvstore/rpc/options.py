@@ -33,7 +33,7 @@ _GRPC_PING_INTERVAL_MS: Final = 300_000
 
 
 def _unlimited_budget() -> "ResponseBudget":
-    from kvstore.common.memory_budget import ResponseBudget  # not part of the client wheel
+    from kvstore.common.memory_budget import ResponseBudget  # imported late, because the client wheel lacks it
 
     return ResponseBudget.unlimited()
 
@@ -43,7 +43,8 @@ class ServerOptions:
     # The size limit of a request in the Raft log. The gRPC message may be REQUEST_OVERHEAD_BYTES larger.
     max_request_bytes: int = 1536 * 1024
     max_concurrent_streams: int = 2**31 - 1  # concurrent calls per connection; etcd's default is unlimited
-    metadata_bytes_max: int = 64 * 1024  # large, since tokens can be long; exceeding it gives RESOURCE_EXHAUSTED
+    # A call with more metadata fails with RESOURCE_EXHAUSTED. The limit is high, because tokens can be long.
+    metadata_bytes_max: int = 64 * 1024
     # Minimum allowed interval between a client's pings, as in etcd. An idle aetcd client pings every 6 s.
     ping_interval_min_ms: int = 5_000
     keepalive_time_ms: int = 2 * 3600 * 1000  # a client that has been idle this long is pinged
@@ -93,8 +94,9 @@ class ChannelOptions:
     keepalive_time_ms: int = 10_000  # an unreachable member is detected after this time plus the timeout
     keepalive_timeout_ms: int = 5_000
     keepalive_without_calls: bool = False  # also ping while no call is in progress
-    # If nothing arrives for this long after a call has begun, the server is pinged. If that gets no response either,
-    # although a new connection does, the new one replaces it. 0: never. Only the native implementation does this.
+    # If nothing arrives for this long after a call has begun, the server is pinged. If the ping gets no response
+    # either, but the server responds on a new connection, the new connection replaces the old one. The value 0 turns
+    # this off. Only the native implementation supports it.
     probe_ms: int = 0
     # While all connections are at the server's limit of concurrent streams, more are opened, up to this number. Beyond
     # that, calls queue. Only the native implementation does this.

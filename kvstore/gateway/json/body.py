@@ -39,7 +39,8 @@ class Body:
     async def whole(self, uploads: ResponseBudget) -> bytes:
         """Return the whole body. Raises KvError or Disconnected.
 
-        While more is awaited, the received parts count against `uploads`, which may drop them to make room.
+        While the body is incomplete, its received parts count against the memory budget `uploads`. If the budget needs
+        that memory for other requests, it drops the parts, and this method raises KvError.
         """
         parts: list[bytes] = []
         size = 0
@@ -48,7 +49,7 @@ class Body:
         while (chunk := await next_chunk(chunks, uploads, buffered_bytes, parts.clear)) is not None:
             parts.append(chunk)
             size += len(chunk)
-            # A complete body no longer counts. PART_BYTES is Python's overhead for each part.
+            # A complete body no longer counts against the budget. PART_BYTES is Python's overhead for each part.
             buffered_bytes = 0 if self._at_end.is_set() else size + PART_BYTES * len(parts)
             if size > self._bytes_max:
                 raise too_large(size, self._bytes_max)

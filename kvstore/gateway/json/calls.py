@@ -25,7 +25,8 @@ class JsonCalls:
         self._message_bytes_max = message_bytes_max
         self._uploads = methods.counts.uploads
         self._converter = Converter(methods.counts.responses)
-        # Each waiting stream has a timeout without a deadline, which serves only to interrupt its wait.
+        # A stream waits for its next message inside an `asyncio.timeout` that has no deadline. `close_streams`
+        # interrupts the wait by making that timeout expire.
         self._interrupts: set[asyncio.Timeout] = set()
         self._is_stopping = False
 
@@ -68,8 +69,8 @@ class JsonCalls:
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield the encoded requests of a stream. For an RPC with a single request, an empty body is an empty request.
 
-        Raises KvError if a request is invalid. On etcd's routes, as in etcd, an invalid request after the first one
-        only closes the input.
+        Raises KvError if a request is invalid. etcd's own routes behave as in etcd: if a request other than the first
+        is invalid, no more requests are read, but no error is raised and the responses continue.
         """
         documents = Documents(self.document_bytes_max)
         is_first = True

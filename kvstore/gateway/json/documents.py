@@ -16,7 +16,7 @@ _SPACE: Final = b" \t\r\n"
 @final
 class Documents:
     def __init__(self, bytes_max: int) -> None:
-        """bytes_max: the size limit for an incomplete document."""
+        """`bytes_max` is the size limit for an incomplete document."""
         self._bytes_max = bytes_max
         self._buffer = bytearray()
         self._offset = 0  # the offset in _buffer up to which it has been scanned
@@ -51,7 +51,7 @@ class Documents:
         return bytes(self._buffer).strip(_SPACE)
 
     def _scan_to_end(self) -> int | None:
-        """Scan on, and return the offset after the first document, or None if that is still incomplete."""
+        """Continue scanning. Return the offset at which the first document ends, or None if it is incomplete."""
         buffer = self._buffer
         while True:
             pattern = _STRING_MARKS if self._in_string else _MARKS

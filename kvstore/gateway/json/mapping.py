@@ -26,7 +26,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 log = structlog.get_logger(__name__)
 
-WARNINGS_MAX: Final = 1000  # so that clients cannot fill the log
+# At most this many unknown fields are logged, so that clients cannot fill the log.
+WARNINGS_MAX: Final = 1000
 _warned: Final[set[str]] = set()  # the unknown fields that have been logged
 # The headers of the HTTP response that is being prepared. The first unknown field adds a warning to them.
 response_headers: Final[ContextVar[dict[bytes, bytes]]] = ContextVar("response_headers")
@@ -66,7 +67,7 @@ def parse(kind: type[M], document: bytes) -> M:
         start = len(text) - len(text.lstrip(" \t\n\r"))
         if start == len(text):
             return message
-        value, _ = _DECODER.raw_decode(text, start)  # as in etcd, the rest is ignored
+        value, _ = _DECODER.raw_decode(text, start)  # as in etcd, any text after the first value is ignored
         if value is None:
             return message
         if not isinstance(value, dict):

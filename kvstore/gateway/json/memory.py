@@ -18,7 +18,9 @@ from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
 from kvstore.rpc.server.http1.writing import PIECE_BYTES
 
-_COPIES: Final = 6  # peak memory as a multiple of response size: parsed message, base64, JSON text and bytes
+# A conversion needs up to this many times the size of the response, because it holds the parsed message, its base64
+# strings, the JSON text and the encoded JSON at the same time.
+_COPIES: Final = 6
 _ELEMENT_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
 # Conversions run one at a time, so one that needs at most 1/8 of the budget can skip reserving memory.
 _UNRESERVED_FRACTION: Final = 8
@@ -84,7 +86,7 @@ async def send_counted(
 ) -> None:
     """Send an ASGI message, whose size counts against the budget until the client has read it. Raises Dropped.
 
-    With `write_chunk`, a line of a stream becomes one HTTP chunk.
+    If `write_chunk` is given, it writes each large line of a streamed response as a single HTTP chunk.
     """
     body = message.get("body", b"")
     size = len(body or message.get("text", ""))  # HTTP has a body, and a WebSocket has text

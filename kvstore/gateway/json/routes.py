@@ -12,7 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from kvstore.pb import history_pb2, keys_pb2, peer_pb2, quota_pb2, rpc_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
 
-# By service and method. A method that has several paths lists them with spaces between.
+# The URL paths of the RPCs, by service and method. If a method has several paths, spaces separate them.
 _PATHS: Final = {
     "etcdserverpb.KV": {
         "Range": "/v3/kv/range",

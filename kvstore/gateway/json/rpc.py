@@ -42,7 +42,7 @@ class Gateway:
     """An ASGI application for /v3/."""
 
     def __init__(self, methods: LocalMethods, message_bytes_max: int) -> None:
-        """message_bytes_max: the size limit for a request, the same as for gRPC."""
+        """`message_bytes_max` is the size limit for a request, which is the same as for gRPC."""
         self._calls = JsonCalls(methods, message_bytes_max)
         self._budget = methods.counts.responses
         self._uploads = methods.counts.uploads
@@ -88,7 +88,10 @@ class Gateway:
         await respond(send, 200, document, FROM_GRPC, *response_headers.get().items())
 
     async def _stream(self, route: Route, body: Body, origin: Origin, send: Send) -> None:
-        """Send each response as a line. An error becomes the last line, and also the HTTP status if it comes first."""
+        """Send each response of a streaming RPC as one line of the body.
+
+        An error is sent as the last line. If it occurs before the first response, it also sets the HTTP status.
+        """
         requests = self._calls.requests(route, body.chunks())
         # An invalid first request raises here, and gets the error response of a unary call.
         first = await self._calls.next_message(requests)
@@ -101,7 +104,8 @@ class Gateway:
                         headers = [JSON, FROM_GRPC, *response_headers.get().items()]
                         await send({"type": "http.response.start", "status": 200, "headers": headers})
                     line = document + b"\n"
-                    del document  # `line` is a copy, and the send may take long
+                    # Free the document before the send, which may take long. `line` holds a copy of it.
+                    del document
                     await send({"type": "http.response.body", "body": line, "more_body": True})
                     del line  # an idle stream must not keep its last response, which no budget counts
         except KvError as error:

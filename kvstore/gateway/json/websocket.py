@@ -22,7 +22,7 @@ class WebSocketCall:
         self._send = send
 
     async def serve(self, route: Route | None, scope: Scope) -> None:
-        await self._receive()  # websocket.connect
+        await self._receive()  # the first ASGI event is always websocket.connect
         if route is None:
             await self._send({"type": "websocket.http.response.start", "status": 404, "headers": list(PLAIN)})
             await self._send({"type": "websocket.http.response.body", "body": b"Not Found\n"})

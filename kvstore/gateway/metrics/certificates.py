@@ -38,7 +38,7 @@ def valid_until(config: ServerConfig) -> dict[tuple[str], float]:
             if path == files.ca_file:
                 expiry = min(map(_expiry, _without_renewed(certificates)))
             else:
-                expiry = _expiry(certificates[0])  # the others are its chain
+                expiry = _expiry(certificates[0])  # the later certificates belong to its CAs
             expiries[(str(path),)] = expiry
     return expiries
 

@@ -139,7 +139,7 @@ def snapshot_metrics(server: KvServer) -> Iterable[Metric]:
             labels,
             {peer: transfers.seconds for peer, transfers in peers.items()},
         )
-        # Only successful transfers are timed.
+        # Only successful transfers are timed, so the number of measurements is the number of successes.
         successes = {peer: sum(transfers.seconds.counts) for peer, transfers in peers.items()}
         yield short_counters(f"{name}_success", f"Total number of successful snapshot {direction}s", labels, successes)
         failures = {peer: transfers.failures for peer, transfers in peers.items()}

@@ -41,13 +41,13 @@ class Metrics(Collector):
     """Collects the metrics of one member. Each member has its own Prometheus registry."""
 
     def __init__(self, server: KvServer, health: Health, counts: Counts | None = None) -> None:
-        """counts: the counters of the RPC server that serves clients."""
+        """`counts` holds the counters of the RPC server that serves clients."""
         self._server = server
         self._health_checks = health
         self._counts = counts or Counts()
         self._audit = STREAM.get()
         self._scrapes = 0
-        # `exposition` leaves these two for `collect`, which the registry calls without arguments.
+        # The registry calls `collect` without arguments, so `exposition` passes it these two values as attributes.
         self._key_count = 0
         self._subscriptions: Sequence[Subscription] = ()
         self._registry = CollectorRegistry()
@@ -55,7 +55,10 @@ class Metrics(Collector):
         ProcessCollector(registry=self._registry)  # registers itself, and adds the process_* metrics
 
     async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
-        """Return the body of /metrics. The caller counts the keys and measures the lags, because that is slow."""
+        """Return the body of /metrics.
+
+        The caller supplies the number of keys and the subscriptions with their lags, because both are slow to compute.
+        """
         self._key_count = keys
         self._subscriptions = subscriptions
         return await render(self._registry.collect(), self._server.store.budget())

@@ -66,7 +66,8 @@ def _method_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
 
 def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     versions = counts.versions()
-    # Requests that came through the JSON gateway have no version.
+    # Calls through the JSON gateway are missing from `versions`. Count them under the version "unknown", as the
+    # difference between all started calls and those that have a version.
     unary_calls = sum(total.started for total in served if total.kind == "unary")
     streams = sum(total.started for total in served if total.kind != "unary")
     for kind, started in (("unary", unary_calls), ("stream", streams)):

@@ -10,7 +10,7 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.timer_rows import SECOND
 
-PART_QUEUES: Final = 128  # the number of queues or subscriptions in one part
+PART_QUEUES: Final = 128  # the number of queues or subscriptions whose metrics are built without a pause
 
 
 def queue_metrics_in_parts(ledger: Ledger, now: int, subscriptions: Sequence[Subscription]) -> Iterable[Metric]:
@@ -69,7 +69,10 @@ def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -
 
 
 def subscription_metrics(subscriptions: Sequence[Subscription]) -> Iterable[Metric]:
-    """Yield the metrics of both kinds of subscription. The lag is omitted if the key range is unknown."""
+    """Yield the metrics of ordered subscriptions and consumer groups.
+
+    The lag of a subscription is omitted if its key range is unknown.
+    """
     lags = {}
     is_partial = {}
     consumers = {}

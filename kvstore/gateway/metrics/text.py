@@ -1,4 +1,7 @@
-"""Writes Prometheus's text format in time slices. prometheus_client needs one step, which can take over a second."""
+"""Writes Prometheus's text format, and pauses regularly so that the event loop can serve requests.
+
+prometheus_client's own writer never pauses, and could block the event loop for more than a second.
+"""
 
 from collections.abc import Iterable
 from functools import lru_cache

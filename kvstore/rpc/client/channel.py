@@ -74,7 +74,8 @@ class _MultiCallable:
             if encoding != IDENTITY:
                 extra_headers.insert(0, (b"grpc-encoding", encoding.encode()))
 
-        # The compiled Stream class refuses other number types, such as NumPy's. Adding 0 raises TypeError for a string.
+        # Convert the timeout to a float, because the compiled Stream class refuses other number types, such as NumPy's.
+        # `float` would also accept a string, so 0 is added first, which raises TypeError for a string.
         seconds = None if timeout is None else float(timeout + 0)
         return self._stream_type(self._method, seconds, extra_headers, bool(wait_for_ready), encoding)
 
@@ -108,8 +109,8 @@ class UnaryUnary(UnaryRequest):
     def begin(self, request: Any, timeout: float, wake_seconds: float, metadata: Metadata, key: str) -> UnaryResponse:
         """Start a call on a connected channel, and return the bare stream. grpc.aio has no such method.
 
-        wake_seconds: when to wake the stream's waiters even if the call is still running. Must not exceed `timeout`.
-        key: a valid idempotency key, or "".
+        The tasks that wait for the stream are woken after `wake_seconds`, even if the call is still running.
+        `wake_seconds` must not exceed `timeout`. `key` is a valid idempotency key, or "" if the call has none.
         """
         extra_headers: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         if key:
@@ -212,7 +213,7 @@ class Channel:
 
     @property
     def state(self) -> State:
-        """The state of `get_state`, without importing grpc. Not in grpc.aio."""
+        """The channel's state. Unlike `get_state`, this does not import grpc. grpc.aio has no such property."""
         return self._connector.state
 
     async def try_to_connect(self) -> State:

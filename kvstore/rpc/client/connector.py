@@ -46,13 +46,16 @@ if TYPE_CHECKING:
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
-# Later attempts get more time, or a slow link or a busy host could never connect. A larger factor would delay the
-# recovery from a partition, because TCP repeats its SYN less and less often.
+# The connect timeout doubles after each failed attempt, up to this factor, so that a slow link or a busy host can still
+# connect. A larger factor would delay the recovery from a partition, because within one attempt TCP repeats its SYN
+# less and less often.
 TIMEOUT_FACTOR_MAX: Final = 4
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
-GRACE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
+# How long an unresponsive connection may still respond after its replacement is ready. A server that was only paused
+# responds on both connections at about the same time, and the old connection is then kept.
+GRACE_SECONDS: Final = 0.1
 EXTRA_RETRY_SECONDS: Final = 1.0  # the pause after an extra connection has failed
 _FAILURES_MAX: Final = 100  # the count stops here, so that the exponential backoff cannot overflow
 USER_AGENT: Final = b"grpc-python-kvstore/1"
@@ -98,7 +101,7 @@ class Connector:
         self._connect_task: asyncio.Task[None] | None = None  # runs `_connect_main`
         self._replace_task: asyncio.Task[None] | None = None  # runs `_replace_main`
         self._extra_task: asyncio.Task[None] | None = None  # runs `_connect_extra`
-        self._no_extra_before = 0.0
+        self._no_extra_before = 0.0  # the loop time before which no extra connection is attempted
 
         self._retry_timer: asyncio.TimerHandle | None = None  # starts the next attempt after the backoff
         self._failures = 0  # consecutive failed attempts
@@ -161,7 +164,7 @@ class Connector:
         self.connect()
 
     def _try_overflow(self, stream: Stream) -> bool:
-        """Start the call on an extra connection, or let it wait for one. Return False if there can be none."""
+        """Start the call on an extra connection, or let it wait for one. Return False if neither is possible."""
         for session in self._sessions:
             has_room = not session.is_draining and len(session.streams) < session.streams_max
             if has_room and session.open(stream):
@@ -258,7 +261,9 @@ class Connector:
         if session is self._session:
             self._session = None
             self._set_state(State.IDLE)
-            if self._waiting_calls or session.has_leaked_window:  # reconnect now, so that the next call need not wait
+            # Reconnect at once if calls are waiting. Do the same if the session was given up only because it had lost
+            # part of its flow-control window, so that the next call need not wait.
+            if self._waiting_calls or session.has_leaked_window:
                 self.connect()
 
     def _set_state(self, state: State) -> None:
@@ -296,7 +301,7 @@ class Connector:
 
     def _on_unresponsive(self, old: ClientSession) -> None:
         if old is not self._session:
-            old.drain()  # no more calls may overflow to it
+            old.drain()  # an extra connection is not replaced, and only stops taking calls
         elif self._replace_task is None:
             self._replace_task = self._loop.create_task(self._replace_main(old))
 

@@ -119,7 +119,8 @@ class DirectConnection:
 
     def _connect(self, seconds: float) -> socket.socket:
         sock = self._socket = socket.socket(self._family)
-        weakref.finalize(self, sock.close)  # closes the socket only when no thread can be using it
+        # Close the socket only when this object is garbage collected, since no thread can be using it then.
+        weakref.finalize(self, sock.close)
         sock.settimeout(seconds)
         sock.connect(self._address)
         if self._family in (socket.AF_INET, socket.AF_INET6):

@@ -95,7 +95,8 @@ def client_connection(*, header_bytes_max: int, stream_window: int, connection_w
 
 def open_stream(connection: Connection, head: Headers) -> int:
     """Open a stream and return its ID, or NO_STREAM if the connection accepts no more streams."""
-    fields: Any = head  # typed as Any, so that compiled code preserves subclasses of tuple
+    # The type is Any, because compiled code would otherwise turn a NeverIndexedHeader into a plain tuple.
+    fields: Any = head
     last_name = fields[-1][0]
     if last_name == _UNIQUE_HEADER:  # the client sends the key as its last header
         fields = list(fields)

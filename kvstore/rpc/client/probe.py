@@ -17,15 +17,17 @@ from kvstore.rpc.client.backlog import undelivered_bytes
 from kvstore.rpc.wire.session import Session
 
 PING_PAYLOAD: Final = b"kvstore?"
-SMALL_REQUEST_BYTES: Final = 64 * 1024  # more bytes than these count as an upload
-# etcd and kvstore close a connection at the third ping in a row that comes sooner than this, with no data between.
+# If the client has sent more than this since it last received data, it is assumed to be uploading a large request.
+SMALL_REQUEST_BYTES: Final = 64 * 1024
+# etcd and kvstore close a connection if the client pings too often while they send no data. So after QUICK_PINGS_MAX
+# pings without data from the server, the probe leaves PING_SECONDS_MIN between its pings.
 PING_SECONDS_MIN: Final = 5.5
 QUICK_PINGS_MAX: Final = 2
 
 
 @final
 class Probe:
-    """Watches one session."""
+    """Pings the server of one session when a call gets no response, and reports if the ping gets none either."""
 
     def __init__(self, session: Session, interval_seconds: float, on_unresponsive: Callable[[], None]) -> None:
         self._session = session
@@ -33,10 +35,10 @@ class Probe:
         self._on_unresponsive = on_unresponsive
         self._loop = asyncio.get_running_loop()
         self._probed_at: float | None = None  # when the probe sent the ping that it is waiting for
-        self._last_ping_at = 0.0  # of any ping, including those for keepalive
+        self._last_ping_at = 0.0  # when the last ping of any kind was sent, including keepalive pings
         self.timer: asyncio.TimerHandle | None = None
 
-        # The session sets these three directly, which saves method calls for each request.
+        # The session sets the next three attributes directly, which saves method calls for each request.
         self.has_new_call = False  # a call has begun since the timer was started
         self.sent_bytes_at_last_read = 0
         self.pings_without_data = 0  # reset by each DATA frame from the server
@@ -61,7 +63,11 @@ class Probe:
             self.timer.cancel()
 
     def _on_timer(self, idle_since_at_start: float, delivered_bytes_at_start: int) -> None:
-        """Compare the session with its state at the timer's start. Bytes are delivered once TCP acknowledges them."""
+        """Check for progress since the timer was started. Without any, ping the server or report it as unresponsive.
+
+        Progress means that data has arrived, or that an upload has advanced. Sent bytes count as delivered once TCP has
+        acknowledged them.
+        """
         session = self._session
         self.timer = None
         if session.is_closed:
@@ -77,7 +83,8 @@ class Probe:
         if has_responded or is_uploading:  # on a slow link, a ping waits behind an upload
             self._probed_at = None
         elif self.is_unanswered:
-            # A nearby TCP proxy acknowledges an upload at once, and may still be passing it on.
+            # A nearby TCP proxy acknowledges an upload at once, and may still be forwarding it. The ping is then queued
+            # behind the upload, so the missing response does not show that the server is unresponsive.
             has_sent_upload = session.sent_bytes - self.sent_bytes_at_last_read > SMALL_REQUEST_BYTES
             may_be_in_proxy = has_sent_upload and bytes_in_transit == 0
             if not may_be_in_proxy:

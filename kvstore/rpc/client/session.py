@@ -3,9 +3,9 @@
 A session retires when it stops accepting calls: it then drains, which lets its open calls finish, or is already closed.
 The connector opens a new session for later calls.
 
-Besides a GOAWAY or a lost socket, a leak can retire a session. A stream that is reset in the middle of a frame may take
-bytes of the connection's receive window with it. The leak shows when every received byte has been acknowledged and the
-window is still small.
+A session retires after a GOAWAY, when its socket is lost, or when its receive window has leaked. The window leaks if a
+stream is reset in the middle of a frame: the bytes of that frame may never be credited back to the connection. The
+session detects this when it has acknowledged every received byte and the window is still too small.
 """
 
 import asyncio
@@ -72,7 +72,7 @@ class ClientSession(ClientSending[Stream]):
         # Resolves when the server's settings arrive, or fails with OSError
         self.ready: asyncio.Future[None] = self._loop.create_future()
         self.is_draining = False  # the connection accepts no new calls
-        self.streams_max = 2**31  # the server's limit of concurrent streams; libnghttp2 queues any more
+        self.streams_max = 2**31  # the server's limit of concurrent streams; libnghttp2 queues further streams
         self.has_leaked_window = False
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
@@ -352,6 +352,7 @@ class ClientSession(ClientSending[Stream]):
                 code = Code.RESOURCE_EXHAUSTED
         has_deadline = stream.deadline_bucket != NO_BUCKET
         is_overdue = has_deadline and stream.deadline <= self._loop.time()
+        # A server may cancel a stream whose deadline has passed before our own timer has fired.
         if code is Code.CANCELLED and is_overdue:
             code, details = DEADLINE
         stream.end(code, details)

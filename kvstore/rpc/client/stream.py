@@ -90,7 +90,7 @@ class Stream(ABC):
     def __init__(
         self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
     ) -> None:
-        """With `wait_for_ready`, a failed connection attempt is not fatal."""
+        """With `wait_for_ready`, the call keeps waiting after a failed connection attempt instead of failing."""
         self.method = method
         self.timeout = timeout
         self.metadata_headers = metadata_headers
@@ -353,7 +353,7 @@ class UnaryResponse(Stream):
     def __init__(
         self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
     ) -> None:
-        # `super()` is slow before Python 3.12
+        # The base class is named directly, because `super()` is slow before Python 3.12.
         Stream.__init__(self, method, timeout, metadata_headers, wait_for_ready, compression)
         self.message: bytes | None = None
         self.response: Any = None
@@ -457,7 +457,8 @@ class ResponseStream(Stream):
         return 0
 
     def on_trailers(self, status: Status, headers: Headers) -> None:
-        # The deadline ends a call with unread messages, also if the server notices it first.
+        # The status is normally held back until the caller has read all messages. An expired deadline is reported at
+        # once and drops the unread messages, as it would if our own timer had fired before the server's.
         code, _ = status
         has_expired = self.deadline_bucket != NO_BUCKET and code is Code.DEADLINE_EXCEEDED
         if has_expired or not self.inbox:

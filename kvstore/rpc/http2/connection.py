@@ -6,8 +6,10 @@ or either side has reset it. Priorities are validated but have no effect, and se
 
 Receive windows are reopened as soon as data is read, so the receiver must bound what it buffers.
 
-A client's mistake either resets one stream, or raises Violation, which closes the connection. Useless frames, which
-cost the server work and carry no request, raise Violation when they exceed the flood limit.
+A client's mistake either resets one stream, or raises Violation, which closes the connection.
+
+A frame is called useless if it costs the server work but carries no request. The flood limit counts such frames, and
+raises Violation if a client sends too many. Unusually expensive frames are charged as several useless frames.
 """
 
 from collections.abc import Callable
@@ -59,8 +61,10 @@ _NO_STREAM: Final = 0
 _HEADER_INFLATION_MAX: Final = 4  # how many times larger than their encoded block headers may plausibly be
 _USUAL_HEADER_BYTES: Final = 8 * 1024  # headers up to this size are never charged to the flood limit
 _FIXED_PAYLOAD_BYTES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}  # by frame type
-_HEADER_BYTES_PER_USELESS_FRAME: Final = 128  # the charge for oversized headers
-_WINDOWS_PER_USELESS_FRAME: Final = 64  # the charge for a setting that resizes the windows of all open streams
+# Oversized headers are charged to the flood limit as one useless frame for every this many bytes.
+_HEADER_BYTES_PER_USELESS_FRAME: Final = 128
+# A setting that resizes the windows of all open streams is charged as one useless frame for every this many streams.
+_WINDOWS_PER_USELESS_FRAME: Final = 64
 _GOAWAY_BYTES_MIN: Final = 8
 _SETTING: Final = Struct(">HI")  # identifier, value
 # Takes data and an offset. Returns (payload size << 8 | frame type, flags, stream ID).
@@ -95,7 +99,7 @@ class _PartialHeaderBlock:
     """Collects a header block from a HEADERS frame and the CONTINUATION frames that follow it."""
 
     def __init__(self) -> None:
-        self.flags = NO_FLAGS  # of the HEADERS frame
+        self.flags = NO_FLAGS  # the flags of the HEADERS frame
         self._stream_id = _NO_STREAM
         self._fragments: list[bytes] = []
 
@@ -121,7 +125,7 @@ class _PartialHeaderBlock:
         self._fragments.append(payload)
 
     def finish(self) -> bytes:
-        """Return the complete block, and make room for the next one."""
+        """Return the complete block, and clear the fragments for the next block."""
         block = b"".join(self._fragments)
         self._fragments = []
         return block
@@ -372,9 +376,11 @@ class Connection:
         """Handle data on a stream on which the client may no longer send.
 
         Such data is legal in one case: the server has reset the stream, and the client sent the data before the reset
-        reached it. Closed streams are not remembered, so two IDs stand in for them. If the highest stream that the
-        server has reset is 7, data on the closed streams 1 to 7 is ignored, and data on the closed stream 9 gets a
-        reset. The stream that the client has most recently reset itself has no such excuse, whatever its ID.
+        reached it. Legal data is ignored, and any other data gets a reset.
+
+        The server does not remember how each stream was closed. It assumes that it may have reset any closed stream up
+        to `_highest_reset_by_server`. The exception is `_latest_reset_by_client`: the client has reset that stream
+        itself, and so knew that it was closed.
         """
         self._check_begun(stream_id)
         if stream_id in self.outbox.send_windows:  # the request was complete, and the response is still open
@@ -401,7 +407,7 @@ class Connection:
         return size <= missing
 
     def _check_begun(self, stream_id: int) -> None:
-        """Raise Violation unless the ID is odd, as a client's are, and the client has reached it."""
+        """Raise Violation unless the client has opened this stream or a later one. Client streams have odd IDs."""
         if stream_id > self._highest_opened_id or not stream_id & 1:
             raise Violation(f"a frame on stream {stream_id}, which has not begun")
 
@@ -443,7 +449,7 @@ class Connection:
             receiver.on_ping()
             return
 
-        # The remaining frames are rare in normal use. Those of an unknown type are otherwise ignored.
+        # The remaining frames are rare in normal use. A frame of an unknown type is charged and then ignored.
         self._flood_limit.charge(useless_frames=1)
         if kind == PING:
             receiver.on_pong(payload)

@@ -87,7 +87,7 @@ class SharedFields:
     __slots__ = ("by_name", "headers", "is_request", "is_trailer", "length", "size")
 
     def __init__(self, headers: Headers) -> None:
-        """Raises Violation."""
+        """Validate the headers. Raises Violation if they are larger than BYTES_MAX."""
         self.headers = headers
         self.by_name = dict(headers)  # a repeated header has its last value
         self.size = size_of(headers)
@@ -195,7 +195,7 @@ class HeaderDecoder:
             if len(timeout) < ENTRY_BYTES:
                 del headers[position]
 
-        # If the rest equals the previous call's shared fields, there is no key to remove and nothing to look up.
+        # If the remaining headers are those of the previous call, there is no key to remove and nothing to look up.
         key = b""
         if headers != self._last_fields.headers:
             key = _pop_key(headers)

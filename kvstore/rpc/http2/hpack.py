@@ -45,7 +45,8 @@ _LENGTH_MASK: Final = 0x7F
 _CONTINUES: Final = 0x80
 _DIGIT_MASK: Final = 0x7F
 
-# The exclusive upper bounds of the bytes that `Decoder.decode` handles inline.
+# `Decoder.decode` handles an instruction inline only if its bytes are below these bounds. That is the case if its index
+# fits into the first byte, and its Huffman-coded value, if any, is shorter than 16 bytes.
 _INDEXED_END: Final = _INDEXED | _INDEXED_MASK
 _INSERTED_END: Final = _INSERTED | _INSERTED_MASK
 _SHORT_HUFFMAN_END: Final = _HUFFMAN | 16
@@ -57,7 +58,7 @@ _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexe
 _FIRST_DYNAMIC_INDEX: Final = len(_STATIC)
 _INDEX_BY_HEADER: Final = {header: index for index, header in enumerate(_STATIC)}
 _INDEX_BY_NAME: Final = {name: index for index, (name, _) in enumerate(_STATIC)}
-_HUFFMAN_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # a cache with at most 65,536 entries
+_HUFFMAN_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches `_huffman_step`; at most 65,536 entries
 
 
 def encode(headers: Headers) -> bytes:

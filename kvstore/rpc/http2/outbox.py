@@ -92,15 +92,18 @@ class _Queue:
 
 @final
 class Outbox:
+    """Builds the frames that the server sends, and queues the data that flow control does not yet allow."""
+
     def __init__(self, budget: ResponseBudget, abort: Callable[[int], None]) -> None:
         """`abort` is called to reset a stream when the memory budget drops that stream's queue."""
         self._budget = budget
         self._abort = abort
         self.send_windows: dict[int, int] = {}  # the send window of every stream that is still open
         self.initial_window = INITIAL_WINDOW  # the send window of a new stream
-        self.finished_streams: list[int] = []  # their last frame has been built; the connection empties this list
-        self.framed_bytes = 0  # the size of `_frames`, which are ready for the socket
-        self.queued_bytes = 0  # the size of `_queues`, which are not framed yet
+        # The IDs of the streams whose last frame has been built. The connection empties this list.
+        self.finished_streams: list[int] = []
+        self.framed_bytes = 0  # the bytes in `_frames`, which are ready for the socket
+        self.queued_bytes = 0  # the bytes in `_queues`, which are not framed yet
         self.must_confirm_table_size = False  # the next header block must confirm the client's new HPACK table size
         self._frames: list[bytes | memoryview] = []
         self._connection_window = INITIAL_WINDOW

@@ -28,7 +28,7 @@ class Refusals:
     """Counts the connections that one kind of listener has refused, and logs the count at intervals."""
 
     def __init__(self, listener: str, warn: Callable[..., None] | None = None) -> None:
-        self._warn = warn  # replaces the log in a process that has none
+        self._warn = warn  # called instead of `log.warning` in a child process that has no log
         self._listener = listener
         self._count = 0
         self._warn_at = 0.0

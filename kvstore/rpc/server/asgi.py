@@ -55,7 +55,7 @@ class AsgiStream(ServerStream):
         shared = session.shared
         shared.calls_open += 1
         self._deadlines = shared.deadlines
-        self._deadline_bucket = NO_BUCKET  # of the request body's timeout
+        self._deadline_bucket = NO_BUCKET  # the handle with which the request body's timeout is removed
         self._start_body_timeout()
         self._task = shared.loop.create_task(self._run(app, _scope(session, head)))
 

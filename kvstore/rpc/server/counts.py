@@ -71,7 +71,8 @@ class Counts:
         # The native server replaces these three functions.
         self.received_bytes: Callable[[], int] = lambda: 0  # returns the bytes received from clients
         self.sent_bytes: Callable[[], int] = lambda: 0  # returns the bytes sent to clients
-        self.versions: Callable[[], Counter[tuple[str, str]]] = Counter  # calls, by type and the client's API version
+        # Returns the number of calls by type (unary or stream) and by the client's API version.
+        self.versions: Callable[[], Counter[tuple[str, str]]] = Counter
 
     def new(self, path: str, kind: str = "unary") -> MethodCounts:
         counts = MethodCounts(path, kind)

@@ -154,10 +154,10 @@ class UnaryCall(_FastPathRpc):
             self._detach(self._session)
 
     def stop(self, error: KvError) -> None:
-        """Fail the call on the transport's behalf, as at its deadline. The service then sees it as cancelled."""
+        """Fail the call from outside its service, for example at its deadline. The service sees it as cancelled."""
         if self._deframer is not None and not self._half_closed:
             self._deframer.discard()
-            self.request = b""  # frees a message whose stream has not ended
+            self.request = b""  # frees a complete message that was waiting for the end of the stream
         if self._session is not None:
             self._cancelled = True
             self._count_start_if_undelivered()

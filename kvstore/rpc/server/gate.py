@@ -1,7 +1,14 @@
-"""Admission checks for each method: availability, rate, fitness, permissions and open streams.
+"""Admission checks for each method: they decide whether a call or a stream reaches its service.
 
-A unary call passes, in this order: the audit, the rate limit, the method's availability, the diversion (which sends
-clients away from a member that is unfit to serve them), and the guard (which checks permissions).
+A unary call passes these checks in order:
+
+1. The audit records the call, and may refuse a call that it cannot record.
+2. The rate limiter refuses or postpones the call if its client sends too many.
+3. The method must be available on this member.
+4. The diversion refuses the call if this member is unfit to serve it, so that the client tries another member.
+5. The guard checks the caller's permissions.
+
+`_StreamAdmission` has the steps for a stream.
 """
 
 import asyncio
@@ -40,7 +47,10 @@ class Guard(Protocol):
         """Return the calls that may proceed now. Fail each other call, or pass it to `handler` later."""
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
-        """Check a call to a generated servicer, even if `is_on` is false, which may be outdated. Raises KvError."""
+        """Check a call to a generated servicer. Raises KvError.
+
+        This is called even if `is_on` is false, because the member may not know yet that authentication is enabled.
+        """
 
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler: ...
 
@@ -72,7 +82,7 @@ class Audit(Protocol):
     """Records the requests of one method and their outcomes. It may refuse a request that it cannot record."""
 
     def calls(self, calls: list[Call]) -> list[Call]:
-        """Return the calls that may proceed, wrapped so that their responses are seen."""
+        """Return the calls that may proceed, wrapped so that the audit can record their outcomes."""
 
     def begin(self, caller: Sender, request: bytes) -> AuditEvent:
         """Begin the event of a call to a generated servicer. Raises KvError."""
@@ -86,7 +96,7 @@ class Rules:
     # Returns why the method with this full path is currently unavailable, or None.
     refusal: Callable[[str], KvError | None] = staticmethod(lambda method: None)
 
-    # None means that no caller is sent elsewhere. Set this before the server starts.
+    # Sends callers to other members while this member is unfit. None turns that off. Set it before the server starts.
     diversion: Diversion | None = None
 
     # Returns whether the method's required permissions have been declared. Set this before adding any method.
@@ -161,7 +171,7 @@ class _StreamAdmission:
         return audit.open(stream, self._start_handler)
 
     def _start_handler(self, stream: Stream) -> StreamHandler:
-        """Step 3: count the stream against its caller's limit, and start what must last until the stream closes."""
+        """Step 3: count the stream against its caller's limit, and create its handler."""
         rules = self._gate.rules
         method = self._gate.method
         with ExitStack() as cleanup:
@@ -172,9 +182,10 @@ class _StreamAdmission:
                 return _Refused()
             if rules.diversion is not None:
                 cleanup.enter_context(rules.diversion.watching(method, stream, stream.close))
-            if stream.text(HEARTBEATS):  # the client has requested them in its metadata
+            if stream.text(HEARTBEATS):  # the client has requested heartbeats in its metadata
                 heartbeats = asyncio.create_task(_send_heartbeats(stream))
                 cleanup.callback(heartbeats.cancel)
+            # `pop_all` keeps the contexts open beyond this block. The handler exits them when the stream closes.
             return _HandlerWithCleanup(self._factory(stream), cleanup.pop_all())
 
 
@@ -248,6 +259,7 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
 
 
 def _deliver_within_rate(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
+    """Run the remaining checks on calls that have passed the rate limit, and pass them to the handler."""
     if counts.seconds is not None:
         record_duration = _start_measuring(counts.seconds)
         calls = [WatchedCall(call, record_duration) for call in calls]

@@ -3,6 +3,9 @@
 Each handler is wrapped at registration, so that protobuf parsing, counting and error handling are the same everywhere.
 A KvError becomes its status with its exact text, a malformed message gets INTERNAL as on Go servers, and a method
 without an implementation gets UNIMPLEMENTED.
+
+The wrapper also runs the method's admission checks (gate.py). One of them is the diversion: while this member is unfit
+to serve clients, it refuses their calls and closes their streams, so that they move to another member.
 """
 
 import asyncio
@@ -135,7 +138,10 @@ class GeneratedMethod:
     async def _until_diverted(
         self, responses: AsyncGenerator[Any, None], diversion: Diversion, caller: Caller
     ) -> AsyncGenerator[Any, None]:
-        """Yield the responses. If the diversion closes the stream while it waits for one, raise its error."""
+        """Yield the responses until the caller must move to another member, and then raise the diversion's error.
+
+        The diversion can interrupt the stream only while the stream is waiting for the servicer's next response.
+        """
         errors: list[KvError] = []
 
         def close(error: KvError) -> None:

@@ -174,7 +174,7 @@ class CallCollector:
         call = GrpcioCall(request, context, future, self._unread)
         self._calls.append(call)
 
-        code = Code.CANCELLED  # counted if the wait is cancelled
+        code = Code.CANCELLED  # the status for the metrics if the wait below is cancelled
         try:
             outcome = await future
             code = outcome.code if isinstance(outcome, KvError) else Code.OK

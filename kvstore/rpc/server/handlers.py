@@ -66,7 +66,8 @@ class HandlerStream(ServerStream):
         self.is_closed = False  # the HTTP/2 stream is closed, so nothing more can be sent
         self.is_ended = False  # the call is over: its status is queued, or the stream has closed without one
         self.done_callbacks: list[Callable[[], None]] = []
-        self.consumer: Callable[[bytes], bool] | None = None  # see `ServicerContext.offer_to`
+        # If set, this callback may take a received message directly, so that the handler's task need not wake up.
+        self.consumer: Callable[[bytes], bool] | None = None
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._unread: deque[bytes] = deque()  # received, but not yet read by the handler
@@ -202,7 +203,7 @@ class HandlerStream(ServerStream):
             self.session.schedule_flush()
 
     def finish(self, error: KvError | None, trailers: Headers = ()) -> None:
-        """Send the status. Only the first one counts."""
+        """Send the status. Does nothing if the call has already ended."""
         if self.is_ended:
             return
         self._mark_ended()

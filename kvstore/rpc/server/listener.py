@@ -45,7 +45,8 @@ class Server:
         self._methods: dict[bytes, Method] = {}  # by path, as registered
         self._resolved: dict[bytes, Method] = {}  # by path; a cache of what the generic handlers returned
         self._generic_handlers: list[Any] = []
-        self._sockets: list[tuple[socket.socket, ServerTls | None]] = []  # bound, and not owned by a Listener
+        # The bound sockets that no Listener has taken over, and that this server must therefore close itself.
+        self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
         self._listeners: list[Listener] = []
         self._relays: Relays | None = None  # optional child processes that accept the connections and handle TLS
         self._tls: dict[ServerTls, LiveTls] = {}
@@ -111,7 +112,9 @@ class Server:
             transport.abort()
         for session in list(shared.sessions):
             session.drain()
-        if shared.http1 is not None:  # this comes first, because it also closes the gateway's streams over HTTP/2
+        # Stop the HTTP/1.1 server before waiting for open streams. That also closes the JSON gateway's streams over
+        # HTTP/2, which would otherwise use up the grace period.
+        if shared.http1 is not None:
             await shared.http1.stop(grace or 0)
         if grace:
             await shared.wait_idle(grace)

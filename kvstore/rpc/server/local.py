@@ -245,7 +245,7 @@ class LocalCalls(_Method):
     async def call(self, request: bytes, origin: Origin) -> bytes:
         call = LocalCall(request, origin)
         deliver([call], self._handler, self._gate, self.counts, origin.is_inner)
-        code = Code.CANCELLED  # counted if the wait is cancelled
+        code = Code.CANCELLED  # the status for the metrics if the wait below is cancelled
         try:
             outcome = await call.answer
             code = outcome.code if isinstance(outcome, KvError) else Code.OK

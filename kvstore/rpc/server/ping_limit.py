@@ -25,7 +25,8 @@ class PingLimit:
 
     def count_ping(self, now: float, sent_bytes: int) -> None:
         """Count a ping. `sent_bytes` is the total that the server has sent on the connection. Raises Violation."""
-        # An acknowledgement that is still unsent makes this number too low, which is harmless.
+        # Subtract the acknowledgements of earlier pings, since they do not count as responses. If one of them has not
+        # been sent yet, the result is too low, which is harmless.
         response_bytes = sent_bytes - PING_ACK_BYTES * self._pings
         has_responded = response_bytes > self._response_bytes
         is_early = now - self._last_ping_at < self._interval_seconds_min

@@ -34,7 +34,8 @@ RETRY_SECONDS_MAX: Final = 1.0
 FLOOD_SECONDS: Final = 2.0  # stage 3 ends after the client has stayed within PROMPT_REFUSALS for this long
 # How long an admitted call of a flooding client may wait to be batched with another client's call.
 POSTPONE_SECONDS: Final = 0.1
-POSTPONED_MAX: Final = 16  # calls per method; more would slow down the call that they are batched with
+# The most calls of one method that are postponed. More would slow down the call that they are batched with.
+POSTPONED_MAX: Final = 16
 
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
 _GOLDEN_RATIO: Final = 0.6180339887  # spreads the delays, since its multiples modulo 1 are evenly distributed
@@ -86,6 +87,8 @@ class _Bucket:
 
 @final
 class _Client:
+    """The token buckets of one client, and the state of its refusals."""
+
     __slots__ = ("calls", "delayed_refusals", "messages", "prompt_refusals", "retry_at", "slow_reading_until")
 
     def __init__(self) -> None:
@@ -135,13 +138,15 @@ class _PostponedCalls(NamedTuple):
 
 @final
 class RateLimiter:
+    """Admits, postpones or refuses calls according to the limits that `policy` sets for their clients."""
+
     def __init__(self, policy: Policy, now: Callable[[], float]) -> None:
         """`now` returns monotonic seconds."""
         self._policy = policy
         self._now = now
         self._clients: dict[str, _Client] = {}
         self._prune_threshold = _CLIENTS_MIN
-        self._delayed_refusals = 0  # of all clients
+        self._delayed_refusals = 0  # the total over all clients
         self._delays = _spread_delays()
         self._postponed: dict[str, _PostponedCalls] = {}  # by method
 
@@ -221,11 +226,11 @@ class RateLimiter:
         is_prompt = client.prompt_refusals.take(1, PROMPT_REFUSALS, now)
         if not is_prompt:
             has_room_to_delay = client.delayed_refusals < DELAYED_MAX and self._delayed_refusals < ALL_DELAYED_MAX
-            if not has_room_to_delay or now < client.slow_reading_until:  # stage 3 begins or goes on
+            if not has_room_to_delay or now < client.slow_reading_until:  # stage 3: read the connection slowly
                 client.slow_reading_until = now + FLOOD_SECONDS
                 sender.slow_down()
             next_delay = next(self._delays)
-            if has_room_to_delay:  # stage 2
+            if has_room_to_delay:  # stage 2: delay the refusal
                 delay = next_delay
 
         if time_remaining is not None:

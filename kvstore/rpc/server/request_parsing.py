@@ -37,7 +37,7 @@ class RequestHead:
     def __init__(self, fields: SharedFields, timeout: bytes | None, key: bytes) -> None:
         """`timeout` is the value of the grpc-timeout header. Raises KvError if it is malformed."""
         self._shared_headers = fields.headers
-        self.key = key  # the idempotency key, which `fields` lacks
+        self.key = key  # the idempotency key; it differs in each call, so it is not among the shared `fields`
         self.by_name = fields.by_name
         self.timeout = NO_TIMEOUT if timeout is None else metadata.decode_timeout(timeout)  # in seconds
         self.encoding = ENCODINGS.get(fields.by_name.get(b"grpc-encoding", b"identity"), IDENTITY)

@@ -154,7 +154,8 @@ class ServerSession(Session):
         self._ping_limit = PingLimit(options.ping_interval_min_ms / 1000)
         self._is_ping_ack_scheduled = False
         self._liveness = TcpLiveness()
-        self._acknowledged_bytes: int | None = None  # `sent_bytes` when TCP last had no unacknowledged data
+        # The value of `sent_bytes` at the last check that found all sent data acknowledged by TCP.
+        self._acknowledged_bytes: int | None = None
         self._is_draining = False
         self._slow: SlowReader | None = None  # created when the client first floods the server
 
@@ -300,8 +301,8 @@ class ServerSession(Session):
     def on_pong(self, opaque: bytes) -> None:
         self.pong(opaque)
         if self._is_draining and opaque != KEEPALIVE:
-            # The round trip is complete, so all streams opened before the first GOAWAY have arrived. Send the final
-            # one.
+            # The client has acknowledged the ping that `drain` sent after the first GOAWAY. All streams that it opened
+            # before that GOAWAY have therefore arrived, and the final GOAWAY can be sent.
             self.connection.go_away()
 
     # Refusals

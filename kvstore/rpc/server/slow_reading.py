@@ -42,7 +42,7 @@ class Turns:
 
 @final
 class SlowReader:
-    """Stands between a transport and the function that processes its data."""
+    """Buffers the data of one slowed connection, and passes it on in small pieces during its turns."""
 
     def __init__(self, turns: Turns, transport: asyncio.Transport, receive: Callable[[bytes], None]) -> None:
         """`receive` processes data. It must first call `try_defer`, and skip the data if that returns True."""
@@ -80,7 +80,9 @@ class SlowReader:
                 self._receive(piece)
                 if self._unread and time.perf_counter() >= turn_end:
                     return True
-        except Exception as error:  # report and abort, as the event loop would, so that other connections go on
+        # Report the error and abort this connection, as the event loop would. If the exception escaped, the other
+        # slowed connections would get no more turns.
+        except Exception as error:
             self._turns.loop.call_exception_handler({"message": "could not process a request", "exception": error})
             self._transport.abort()
         finally:

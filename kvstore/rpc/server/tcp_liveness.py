@@ -12,7 +12,8 @@ from typing import Final, final
 POLL_SECONDS: Final = 5.0  # the interval between two checks of a connection
 UNREACHABLE_SECONDS: Final = 20.0  # a machine that acknowledges nothing for this long is unreachable (as in gRFC A18)
 
-_TCP_INFO: Final = struct.Struct("2x3B19xI")  # retransmits, probes, backoff and unacked of Linux's struct tcp_info
+# Extracts four fields from Linux's struct tcp_info: tcpi_retransmits, tcpi_probes, tcpi_backoff and tcpi_unacked.
+_TCP_INFO: Final = struct.Struct("2x3B19xI")
 
 
 @final
@@ -47,7 +48,7 @@ class TcpLiveness:
 
 
 def _tcp_info(transport: asyncio.BaseTransport) -> tuple[int, int, int, int]:
-    """Return the fields of _TCP_INFO, or zeros if the transport has no TCP socket of Linux."""
+    """Return the fields of _TCP_INFO, or zeros if the transport has no TCP socket or the system is not Linux."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family == socket.AF_UNIX or not hasattr(socket, "TCP_INFO"):
         return 0, 0, 0, 0

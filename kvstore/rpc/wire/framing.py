@@ -112,7 +112,8 @@ class Deframer:
                 self._partial_prefix = b""
                 self._begin_message(compression_flag, size)
 
-            is_whole = offset == 0 and self._missing_bytes >= end  # then the data need not be copied
+            # If all of `data` belongs to the current message, it is kept as it is, without a copy.
+            is_whole = offset == 0 and self._missing_bytes >= end
             part = data if is_whole else data[offset : offset + self._missing_bytes]
             if part:
                 self._parts.append(part)

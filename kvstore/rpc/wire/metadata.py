@@ -61,7 +61,8 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
 
     # Typed as Any because some callers pass each pair as a list, which mypyc would refuse for a tuple type.
     pairs: Any = metadata
-    if not isinstance(metadata, list) and isinstance(metadata, Mapping):  # the first check is much faster
+    # Rule out a list first, because that check is much faster than the check for a Mapping.
+    if not isinstance(metadata, list) and isinstance(metadata, Mapping):
         pairs = metadata.items()
 
     headers = []
@@ -138,5 +139,5 @@ def status_headers(error: KvError) -> list[tuple[bytes, bytes]]:
 
 
 def reason_header(error: KvError) -> Header:
-    """Return the trailer that names the error's reason in a form for programs."""
+    """Return the trailer that names the error's reason in a machine-readable form."""
     return REASON.encode(), reason_of(error.message).encode()

@@ -1,6 +1,6 @@
 """The part of an asyncio HTTP/2 connection that clients and servers share: batched writes and keepalive.
 
-    socket --data_received--> Connection --events--> handlers of the role --sends--> Connection
+    socket --data_received--> Connection --events--> subclass's handlers ---sends--> Connection
                                                                                          |
     socket <----one write---- flush  <---- once per iteration  <----- schedule_flush ----+
 

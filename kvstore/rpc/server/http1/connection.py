@@ -1,7 +1,9 @@
-"""One HTTP/1.1 connection: uvicorn's protocol, with certificate checks, a slot and a share of the upload budget.
+"""One HTTP/1.1 connection: uvicorn's protocol, extended with certificate checks and resource limits.
 
-A slot is a place within the limit on connections (slots.py). Two attributes come from uvicorn: `conn` is the h11
-parser, and `cycle` is the current request with its response.
+The number of connections is limited, and each connection within that limit holds a slot (slots.py). A partly received
+request head counts against the memory budget for uploads.
+
+Two attributes come from uvicorn: `conn` is the h11 parser, and `cycle` is the current request with its response.
 """
 
 import asyncio
@@ -70,7 +72,7 @@ class Connection(H11Protocol):
         return self.cycle is not None and self.scope["method"] == "GET"
 
     async def _serve_overflow(self, scope: Any, receive: Any, send: Any) -> None:
-        """Serve a connection that is beyond the limit: one GET, such as a health check, or else a 503."""
+        """Serve a connection that has no slot. It may make one GET, such as a health check. Other requests get 503."""
         if scope["method"] == "GET":
             self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
             await self.config.loaded_app(scope, receive, send)

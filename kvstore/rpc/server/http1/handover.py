@@ -29,9 +29,10 @@ class Http1Handover:
         uploads: ResponseBudget | None = None,
         close_streams: Callable[[], None] | None = None,
     ) -> None:
-        """`uploads` is charged for incomplete WebSocket messages, which the application cannot see.
+        """Configure uvicorn to serve `app`.
 
-        `stop` calls `close_streams`, since the application's streams would otherwise use up the grace period.
+        Incomplete WebSocket messages count against the memory budget `uploads` here, because the application cannot see
+        them. `stop` calls `close_streams`, since the application's streams would otherwise use up the grace period.
         """
         self.app = app
         self._close_streams = close_streams

@@ -1,11 +1,12 @@
 """Limits the number of HTTP/1.1 connections, and decides which of them makes room for a new one.
 
-Every second, the connections are checked for stalls: a request is incomplete, a response is not being read, or a close
-is not acknowledged. As in etcd, a stall is no error, since the output may go to a pager. A stalled connection is closed
-only when a new connection needs its slot.
+Each connection within the limit holds a slot. Every second, the connections are checked for stalls. A connection is
+stalled if its client does not complete a request, read a response, or acknowledge a close. As in etcd, a stall is not
+an error, since the client may be piping its output to a pager such as `less`. A stalled connection is closed only when
+a new connection needs its slot.
 
-A connection beyond the limit is an overflow one. It serves a single GET, so that health checks and metrics still work
-while watches hold all slots. Any other request on it gets a 503.
+A connection that gets no slot is called an overflow connection. It serves a single GET, so that health checks and
+metrics still work while watches hold all slots. Any other request on it gets a 503.
 """
 
 import asyncio
@@ -31,7 +32,8 @@ BUSY: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Http1Limits:
-    # At this limit, or at `http1_ceiling`, a new connection evicts a stalled one or is an overflow one.
+    # The number of slots. When the slots or the file descriptors for HTTP/1.1 run out, a new connection evicts a
+    # stalled connection, or else becomes an overflow connection.
     connections_max: int = 20_000
     overflow_max: int = 1_000  # overflow connections beyond `connections_max`; further ones get a 503 at once
     overflow_seconds: float = 10.0  # the lifetime of an overflow connection; a health check times out after 7 s
@@ -87,7 +89,7 @@ class Slots:
         self._limits = limits
         self._on_poll = on_poll
         self._loop = asyncio.get_running_loop()
-        self._overflow: dict[Occupant, asyncio.TimerHandle] = {}  # with the timers that close them
+        self._overflow: dict[Occupant, asyncio.TimerHandle] = {}  # each with the timer that will close it
         self._stalled: list[Occupant] = []  # as of the last poll; the longest stall is last
         self._refusals = Refusals("http/1.1")
         self._poll_timer: asyncio.TimerHandle | None = None
@@ -103,7 +105,9 @@ class Slots:
 
         if not self._has_slot(transport):
             self._evict_stalled()
-        if not self._has_slot(transport):  # an eviction does not lower the new connection's descriptor
+        # Check again. There may have been nothing to evict, or the new connection's file descriptor may be too high,
+        # which an eviction does not change.
+        if not self._has_slot(transport):
             if not may_overflow or len(self._overflow) >= self._limits.overflow_max:
                 self.refuse(transport)
                 transport.close()
@@ -158,7 +162,11 @@ class Slots:
         return self._slots_in_use < self._limits.connections_max and _descriptor(transport) < http1_ceiling()
 
     def _add_overflow(self, connection: Occupant) -> None:
-        """Admit an overflow connection for a limited time. Past half of the spare descriptors, evict an older one."""
+        """Admit an overflow connection for a limited time.
+
+        Overflow connections use the file descriptors between the ceiling for HTTP/1.1 and the ceiling for all clients.
+        Once half of those are in use, each new overflow connection evicts an older one.
+        """
         overflow_ceiling = (http1_ceiling() + ceiling(Callers.CLIENTS)) // 2
         if _descriptor(connection.transport) >= overflow_ceiling:
             self._evict_overflow()  # the last descriptors must stay free
@@ -191,7 +199,8 @@ class Slots:
             if connection.stall.seconds >= self._limits.still_seconds:
                 self._stalled.append(connection)
 
-            # TCP keepalive covers idle connections, which saves a system call for each of thousands of watches.
+            # Idle connections are not polled, because TCP keepalive detects their unreachable clients. This saves a
+            # system call for each of possibly thousands of watches.
             is_idle = progress is None and not connection.liveness.awaits_ack
             if not is_idle and connection.liveness.poll_unreachable(connection.transport, now):
                 connection.transport.abort()
@@ -204,5 +213,6 @@ def _descriptor(transport: asyncio.Transport) -> int:
     sock = transport.get_extra_info("socket")
     if sock is not None:
         return int(sock.fileno())
-    # A relay reports the descriptor in its own process, which has the same limit.
+    # The socket belongs to a relay, a child process that handles client sockets for the member. The relay reports its
+    # own descriptor number, and has the same limit on descriptors as the member.
     return int(transport.get_extra_info("descriptor") or 0)

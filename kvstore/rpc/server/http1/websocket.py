@@ -1,4 +1,8 @@
-"""One WebSocket: uvicorn's protocol, with a slot and a share of the upload budget."""
+"""One WebSocket: uvicorn's protocol, extended with resource limits.
+
+The number of HTTP/1.1 connections is limited, and a WebSocket holds one of their slots (slots.py). A partly received
+message counts against the memory budget for uploads.
+"""
 
 from typing import Any, final
 
@@ -36,7 +40,10 @@ class WebSocket(WSProtocol):
         self._slots.admit(self, may_overflow=False)
 
     def shutdown(self) -> None:
-        """Leave an open WebSocket to the application, which sends the reason before it closes."""
+        """Close the connection because the server is stopping, unless the application is still using it.
+
+        The application closes an open WebSocket itself, after it has sent the reason to the client.
+        """
         self._is_stopping = True
         if self._is_finished:
             self.transport.close()

@@ -8,7 +8,9 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
 
 SMALL_BYTES: Final = 16 * 1024  # larger writes are sent separately, because joining would copy them
-PIECE_BYTES: Final = 128 << 10  # large bodies are written in pieces, since a transport's buffer cannot be freed
+# Large bodies are written in pieces of this size. Data that is already in the transport's buffer cannot be dropped when
+# the member runs short of memory.
+PIECE_BYTES: Final = 128 << 10
 WRITE_CHUNK: Final = "write_chunk"  # the key of `write_chunk` in the `state` of an ASGI scope
 
 
@@ -25,7 +27,8 @@ class CoalescingTransport:
         self._loop = loop
         self._pending_writes: list[bytes] = []
         self.liveness = TcpLiveness()
-        self.is_closing = transport.is_closing  # each poll calls it, and `__getattr__` is slow
+        # Bind this method directly, because it is called every second for every connection and `__getattr__` is slow.
+        self.is_closing = transport.is_closing
 
     def write(self, data: bytes) -> None:
         if len(data) > SMALL_BYTES:
@@ -54,7 +57,8 @@ class CoalescingTransport:
 async def write_chunk(transport: asyncio.Transport, flow: FlowControl, data: bytes) -> None:
     """Write `data` as one chunk of a chunked response, as fast as the client reads.
 
-    Clients such as etcd3gw parse each chunk as one message. uvicorn would make a chunk of each piece.
+    Clients such as etcd3gw parse each HTTP chunk as one message. uvicorn would turn each piece of a large message into
+    a chunk of its own, so this function bypasses uvicorn and writes to the transport.
     """
     transport.write(b"%x\r\n" % len(data))  # a chunk begins with its size in hexadecimal
     for offset in range(0, len(data), PIECE_BYTES):

@@ -33,7 +33,7 @@ from kvstore.rpc.tls import RELOADABLE, ServerTls
 
 log = structlog.get_logger(__name__)
 
-RESTART_SECONDS: Final = 1.0  # the minimum time between two starts
+RESTART_SECONDS: Final = 1.0  # the minimum time between two starts of a relay
 EXIT_SECONDS: Final = 2.0  # how long a relay may take to exit after its link closes, before it is killed
 
 
