@@ -62,7 +62,8 @@ if TYPE_CHECKING:
     )
     from kvstore.client.watch import Watch
 
-sys.meta_path.insert(0, FormerNames())  # first, or a module of a moved package would be loaded a second time
+# This finder must come first. Otherwise a module that is imported by its former name could be loaded a second time.
+sys.meta_path.insert(0, FormerNames())
 
 __all__ = [
     "Alarm",

@@ -40,9 +40,12 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.direct_gets import DirectGets
     from kvstore.client.tasks import TaskCalls
 
-# How soon a silent connection is probed. A dropped one must be replaced well within the 10 s of a lock's lease.
+# A connection is probed after this much silence. A broken connection must be replaced well within 10 seconds, which is
+# the default TTL of a lock's lease.
 PROBE_MS: Final = 1000
-CONNECTIONS_MAX: Final = 64  # to one endpoint; a proxy allows about 100 calls on each, and some calls wait for long
+# The maximum number of connections to one endpoint. A proxy allows about 100 concurrent calls on a connection, and some
+# calls stay open for a long time.
+CONNECTIONS_MAX: Final = 64
 
 
 class Client(
@@ -99,9 +102,9 @@ class Client(
         self._leases = LeaseHub(self._pool, dial_timeout)
         self._direct_gets: DirectGets | None = None  # set by the blocking client
 
-        # `_connect_again` makes a second client for another event loop. A client with the program's own channels
-        # neither does that nor follows membership changes, since those channels may be tied to one loop and to certain
-        # endpoints.
+        # `_connect_again` creates a second client for another event loop. If the program supplies its own channels,
+        # there is no second client and membership changes are not followed, because those channels may be tied to one
+        # loop and to certain endpoints.
         self._connect_again: Callable[[], Client] | None = None
         if make_channel is None:
             self._connect_again = partial(_second_client, settings, self._membership)

@@ -261,5 +261,8 @@ class ClusterCalls:
 
 
 def _is_unconfirmed(message: rpc_pb2.SnapshotResponse) -> bool:
-    """A member that could not confirm with a majority that it is up to date omits the cluster's id."""
+    """Return whether the member failed to confirm with a majority that it is up to date.
+
+    The member reports that by omitting the cluster's id from the header.
+    """
     return message.HasField("header") and not message.header.cluster_id

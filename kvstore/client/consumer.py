@@ -170,12 +170,13 @@ class Consumer:
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
         encoded_writes = [operation.SerializeToString() for operation in (*writes, *tasks)]
-        digest = hash((message.token, *encoded_writes))  # tells an exact repeat of this call from one with other writes
+        # The digest distinguishes an exact repeat of this call from a second `done` with different writes.
+        digest = hash((message.token, *encoded_writes))
         was_assigned = self.has(message)
 
         failures = 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
-        uncertain_since: float | None = None  # when the first try began whose response was lost
+        uncertain_since: float | None = None  # the start time of the first request whose response was lost
         while True:
             began = time.monotonic()
             try:

@@ -356,6 +356,9 @@ def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientE
 
 
 def _is_request_too_large(message: str) -> bool:
-    """gRPC uses one text for both directions. A limit below the client's own must be the server's request limit."""
+    """Return whether gRPC's "larger than max" error is about the request, and not about the response.
+
+    gRPC uses the same text for both. A limit below the client's own limit must be the server's limit on requests.
+    """
     match = _TOO_LARGE.search(message)
     return match is not None and int(match[1]) < _RESPONSE_BYTES_MAX

@@ -266,8 +266,9 @@ class LeaseHub:
     def _count_poll(self) -> bool:
         """Add one poll interval to the wait, and return whether a response is overdue.
 
-        The wait counts from the last response for any lease, so the client stays with a member that is busy. It is
-        counted in polls, because a clock would also advance while the program blocks its own event loop.
+        The wait starts at the last response for any lease, so the client stays with a member that is merely busy. The
+        wait is measured by counting polls, because a clock would also count the time during which the program blocks
+        its own event loop.
         """
         if self._has_new_response:
             self._has_new_response = False
@@ -280,7 +281,8 @@ class LeaseHub:
             self._waited_seconds = 0.0
             return False
 
-        # If the next member is alive but late too, all may be overloaded, and moving on as quickly would renew nothing.
+        # If the previous member was too slow, and this member is alive but slow too, the whole cluster may be
+        # overloaded. Wait longer then, because a client that keeps changing members would never get a renewal.
         may_be_overload = self._has_abandoned_stream and self.resumption.has_responded
         factor = 2 if may_be_overload else 1
         return self._waited_seconds >= factor * min(response_timeouts)

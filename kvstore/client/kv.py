@@ -280,7 +280,7 @@ class KeyCalls:
         header = (SKIP_EXPIRED, "false" if revision else "true")
         is_range = range_end or prefix or from_key
         if is_range and not revision:  # a range must resume at the same revision
-            # Only the revision in the header is used. An empty key would be refused.
+            # This get only finds out the current revision. An empty key would be refused, so use a NUL byte instead.
             current = await self.get(key or b"\0", keys_only=True, serializable=serializable)
             revision = current.header.revision
 
@@ -288,7 +288,7 @@ class KeyCalls:
         request.keys_only = keys_only
         request.serializable = serializable
         is_resumed = False
-        breaks = 0  # the streams in a row that have broken without a new key
+        breaks = 0  # how many consecutive streams have broken without delivering a new key
         while True:
             last_key = b""  # empty until this stream has delivered a key
             stream, kvs_of = await self._open_range(request, header, timeout, is_resumed=is_resumed)

@@ -13,7 +13,8 @@ from kvstore.common.redaction import redact_urls
 Place: TypeAlias = tuple[str, int, dict[str, Any]]  # a file, a line, and the globals of its module
 
 _LIBRARY_MODULES: Final = ("kvstore.client", "kvstore.tasks", "kvstore.contrib", "contextlib")
-# The line of the program that waits, in another thread, for the coroutine that runs in this context.
+# The place at which the program made a blocking call. It is set in the context of the coroutine that serves that call
+# on the background loop.
 _blocked_caller: Final = ContextVar[Place | None]("kvstore caller", default=None)
 
 
@@ -33,14 +34,14 @@ def caller() -> Place:
 
 
 def caller_context() -> Context:
-    """Return a context in which `caller` finds the present caller from another thread."""
+    """Return a context that records the current caller, so that `caller` can find it from another thread."""
     context = copy_context()
     context.run(_blocked_caller.set, caller())
     return context
 
 
 def warn(text: str) -> None:
-    """Issue `text`, if there is any, as a warning at the program's line."""
+    """Issue `text` as a warning, attributed to the program's line that called the client. Ignores an empty text."""
     if text:
         file, line, module_globals = caller()
         registry = module_globals.setdefault("__warningregistry__", {})  # where Python notes the warnings already shown
@@ -50,7 +51,7 @@ def warn(text: str) -> None:
 
 @lru_cache(maxsize=1024)
 def log_once(log: "Logger", event: str, **fields: object) -> None:
-    """Log a warning that every further task or call would repeat. The cache suppresses the repeats."""
+    """Log a warning only once. `lru_cache` skips later calls with the same arguments."""
     log.warning(event, **fields)
 
 
@@ -76,7 +77,7 @@ class Logger:
         self._name = name
 
     def __getattr__(self, method: str) -> Any:
-        import structlog  # only now, because that takes longer than most calls
+        import structlog  # imported lazily, because the import takes longer than most client calls
 
         if structlog.is_configured():
             return getattr(structlog.get_logger(self._name), method)

@@ -135,7 +135,8 @@ class Subscription:
         self._spans.close(error)
         await self._leave(failure_of(error))
 
-        # Raise an error of a background commit. After a takeover or an outage, the changes are simply delivered again.
+        # Raise the error of a background commit. A takeover or an outage is not raised, because the uncommitted changes
+        # are simply delivered again.
         background_error = self._subscriber.turn.error
         if error is not None or background_error is None:
             return

@@ -276,7 +276,8 @@ class _Consuming(BlockingContext[_C]):
         try:
             super().__exit__(*error)
         finally:
-            self._target._spans.restore_context()  # the loop's thread has only a copy of this thread's trace context
+            # The background loop has restored only its own copy of the trace context, so restore this thread's too.
+            self._target._spans.restore_context()
 
 
 class SyncSubscription(_Consuming[Subscription]):
@@ -369,7 +370,8 @@ def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | Non
         result = client._direct_gets.get(thread, args[0], seconds)
         if result is not None:
             return result
-        # Subtract the time spent on the direct get. Round it, because repeated timeout headers are faster to parse.
+        # Subtract the time spent on the direct get. Rounding gives many calls the same timeout header, and a member
+        # parses a repeated header faster.
         spent = round(monotonic() - began, 2)
         timeout = seconds - min(spent, seconds / 2)
     return thread.run(client.get(*args, timeout=timeout, **options))

@@ -33,13 +33,14 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 def stores_ids(request: TaskCompleteRequest) -> bool:
     """Whether the request's result, writes or tasks mention the generated id of a task that has a unique key.
 
-    Such a task is skipped if its key is taken. The cluster must then make the id lead to the task that has the key.
+    Such a task is skipped if another task has its unique key. The cluster must then resolve the skipped task's id to
+    that other task.
     """
     ids = [task.id.encode() for task in request.tasks if task.unique_key and not is_chosen(task.id)]
     if not ids:
         return False
     encoded = request.SerializeToString()
-    return any(encoded.count(id_) > 1 for id_ in ids)  # the task itself holds one copy
+    return any(encoded.count(id_) > 1 for id_ in ids)  # one occurrence is the task's own `id` field
 
 
 def is_chosen(id_: str) -> bool:

@@ -8,9 +8,11 @@ from typing import Final
 
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
-MESSAGE_LENGTH_MAX: Final = 2000  # of an exception's message, or of any other single part of a stored error
+# The maximum length of an exception's message, or of any other single part of a stored error.
+MESSAGE_LENGTH_MAX: Final = 2000
 LEFT_OUT: Final = "  [...]\n"
-SUMMARY_LENGTH: Final = 80  # this much of the exception's line identifies it, even in a shortened part
+# The exception's line is found by this many leading characters, because the rest may have been cut out.
+SUMMARY_LENGTH: Final = 80
 
 _KVSTORE_FOLDER: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _ASYNCIO_FOLDER: Final = os.path.dirname(asyncio.__file__) + os.sep
@@ -41,7 +43,10 @@ def full_traceback(error: BaseException, length: int) -> str:
 
 
 def _join_frames(parts: list[str]) -> list[str]:
-    """Make one block of each frame's lines. A failed step's traceback is in a note, which comes line by line."""
+    """Join the lines of each stack frame into one block, so that a frame is kept or left out as a whole.
+
+    The traceback of a failed workflow step is attached as an exception note, which Python formats line by line.
+    """
     blocks: list[str] = []
     for part in parts:
         block = part
@@ -71,7 +76,7 @@ def _blocks_to_keep(blocks: list[str], exception_line: str) -> set[int]:
             length += len(blocks[index])
         return length
 
-    # A gap may lie on each side of the exception's line.
+    # Reserve room for two LEFT_OUT markers, one on each side of the exception's line.
     room = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[exception_index])
     outermost_length = keep(indexes, room=ERROR_LENGTH_MAX // 5)
     keep(reversed(indexes), room=room - outermost_length)

@@ -2,8 +2,8 @@
 
 OpenTelemetry is never imported before the program has imported it, and is used only once a tracer provider is set.
 
-The trace context is added to a request when that is sent. The program's own tasks and operations never have it, so it
-cannot get into a schedule, or into the identity of a step.
+The trace context is added to a request only when the request is sent. The program's own task and operation objects are
+not changed, so a trace context cannot end up in a schedule or in the identity of a workflow step.
 """
 
 import os
@@ -70,7 +70,7 @@ def carrier(span: Span = None) -> dict[str, str]:
 
 
 def adopt(headers: Mapping[str, str]) -> None:
-    """Continue the trace of `carrier` in the current context, which the caller discards afterwards."""
+    """Continue the trace in `headers`, which come from `carrier`. The caller must discard its context afterwards."""
     if headers and tracer() is not None:
         from opentelemetry import context, propagate
 
@@ -132,7 +132,8 @@ def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> Ab
 @contextmanager
 def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
 
-    # A task and its failure handler each get a copy. The third share is a margin for what the member adds.
+    # Divide the request's free bytes into three shares per item: one for the item's trace headers, one for the copy in
+    # a task's failure handler, and one as a margin for what the member adds.
     shares = 3 * sum(map(len, batches.values()))
     room = min(free_bytes // shares, HEADER_BYTES_MAX) if shares else 0
     spans = []
@@ -218,7 +219,8 @@ def _add_to_task(task: Task, headers: dict[str, str]) -> None:
 
 def _add_to_message(put: AnyPut, headers: dict[str, str]) -> None:
     value, own_headers = topics.decode(put.value)
-    # The first header turns the stored value into an envelope, which readers of the raw value do not expect.
+    # Headers are stored in front of the message's value. Programs that read the raw value do not expect that, so by
+    # default a message without headers of its own gets no trace headers.
     if own_headers or os.environ.get(ALL_MESSAGES, "").lower() == "true":
         put.value = topics.encode(value, headers | own_headers)
 

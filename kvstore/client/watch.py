@@ -151,7 +151,7 @@ class Watch:
     # ---- called by WatchHub ----
 
     def creation(self) -> rpc_pb2.WatchRequest:
-        # The new watch resends a revision that has arrived only in part.
+        # Discard a partly received revision, because the server sends all of it again to the recreated watch.
         self._fragments.clear()
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
@@ -161,7 +161,8 @@ class Watch:
         # etcd ignores the next three fields.
         request.ttls = True  # include TTLs in the events
         request.compaction_progress = True  # also notify of progress after each compaction
-        request.resumed = self._created.is_set()  # a compaction then matters only if it has removed our events
+        # A compaction cancels a resumed watch only if it has removed events that this watch needs.
+        request.resumed = self._created.is_set()
         return rpc_pb2.WatchRequest(create_request=request)
 
     def created(self, header: rpc_pb2.ResponseHeader) -> None:
@@ -283,7 +284,8 @@ class WatchHub:
         try:
             async with aclosing(self.resumption.messages(call)) as messages:
                 async for message in messages:
-                    self._dispatch(stream, message)  # raises if the token was refused, which is no success
+                    # `_dispatch` raises if the token was refused, so such a message does not count as a success.
+                    self._dispatch(stream, message)
                     self.resumption.succeeded()
         finally:
             if self._stream is stream:

@@ -4,7 +4,7 @@
     kvstores://HOST?cacert=PATH&cert=PATH&key=PATH       the port is 2379 unless it is given
     kvstores://HOST?token-file=PATH                      a token of an OpenID Connect issuer, instead of a user
 
-No error repeats a password.
+Error messages never include the password.
 """
 
 import os
@@ -39,7 +39,7 @@ _HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")  # suc
 
 @dataclass
 class ClientUrl:
-    """What the endpoints of a client say."""
+    """The addresses, credentials and TLS files that a client's endpoints specify."""
 
     endpoints: list[str] = field(default_factory=list)
     user: str = ""
@@ -64,7 +64,7 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
     url = ClientUrl()
     for endpoint in endpoints:
         if not isinstance(endpoint, str):
-            url.endpoints.append(endpoint)  # its first use reports the mistake
+            url.endpoints.append(endpoint)  # an invalid endpoint raises an error when it is first used
         elif _CLIENT_URL.match(endpoint):
             _add_url(url, endpoint.strip())
         elif "@" in endpoint and not endpoint.startswith("unix"):  # a login without a scheme

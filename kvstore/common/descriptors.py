@@ -51,7 +51,7 @@ def raise_limit() -> None:
     """Raise the soft limit to the hard limit, as Go programs such as etcd do."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = LIMIT_MAX if hard < 0 else hard
-    for soft in (highest, _MACOS_LIMIT_MAX):  # the second matters only if the first is refused
+    for soft in (highest, _MACOS_LIMIT_MAX):  # the macOS limit is a fallback in case `highest` is refused
         if limit() < soft:
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

@@ -30,7 +30,7 @@ def available_bytes(root: Path = Path("/")) -> int:
 
     for limit, folder in _cgroup_limits(root):
         stat = _numbers(folder / "memory.stat")
-        used = stat.get("anon", stat.get("total_rss", 0))  # in cgroup v2 and v1
+        used = stat.get("anon", stat.get("total_rss", 0))  # cgroup v2 calls it "anon", and v1 "total_rss"
         headrooms.append(limit - used)
     return max(min(headrooms), 0)
 

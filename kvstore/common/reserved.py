@@ -35,12 +35,13 @@ CURRENT_PASSWORD: Final = "kvstore-current-password"
 # The metadata with which a client asks for an empty message on its stream, at once and then every HEARTBEAT_SECONDS.
 HEARTBEATS: Final = "kvstore-heartbeats"
 HEARTBEAT_SECONDS: Final = 5.0
-# With this value, heartbeats come more often. They then hold a field that no message declares, number 2047, by which
-# the client knows that the member has understood.
+# This value of HEARTBEATS asks for more frequent heartbeats. A member that supports it sends FREQUENT_HEARTBEAT, which
+# holds only the undeclared protobuf field 2047. That field tells the client which frequency to expect.
 FREQUENT: Final = "frequent"
 FREQUENT_HEARTBEATS: Final = 5  # per HEARTBEAT_SECONDS
 FREQUENT_HEARTBEAT: Final = b"\xf8\x7f\x01"
-FAILOVER: Final = "kvstore-failover"  # the metadata of a caller that wants to be refused by a member that is not fit
+# With this metadata, a client asks an unhealthy member to refuse its call, so that it can try another member.
+FAILOVER: Final = "kvstore-failover"
 SKIP_EXPIRED: Final = "kvstore-skip-expired"  # the metadata with which RangeStream omits expired keys at any revision
 FORWARDED_FOR: Final = "x-forwarded-for"  # the metadata in which the gateway passes this header on to the audit log
 

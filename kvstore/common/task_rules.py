@@ -32,14 +32,15 @@ HEADERS_MAX: Final = 64  # for a task's headers, and again for its trace context
 HEADER_BYTES_MAX: Final = 16 << 10
 
 SIGNAL_NAME_BYTES_MAX: Final = 128
-STATUS_BYTES_MAX: Final = 4 << 10  # a run's status is sent with each task of a list
+STATUS_BYTES_MAX: Final = 4 << 10  # small, because a list of tasks includes each workflow run's status
 # Limits on the entries that one request deletes from a journal.
 DROPPED_MAX: Final = 1000
 DROPPED_BYTES_MAX: Final = 4 << 20
 
 # A generated id is a time, in units of 256 nanoseconds, followed by 9 random bytes. Both are in hexadecimal.
 GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-# How far the time in a generated id may be from the time at which it is used. Not recognizing an id is harmless.
+# An id counts as generated only if its timestamp is within this distance of the current time. Failing to recognize a
+# generated id is harmless.
 GENERATED_NS_MAX: Final = 3600 * 10**9
 
 
@@ -62,7 +63,7 @@ def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) 
     return created_ns is not None and abs(time_ns - created_ns) <= age_ns_max
 
 
-@lru_cache(maxsize=1)  # creating a task asks twice
+@lru_cache(maxsize=1)  # the same id is looked up twice while a task is created
 def _time_of(id_: str) -> int | None:
     match = GENERATED_ID.fullmatch(id_)
     if match is None:
@@ -93,7 +94,7 @@ def handler_problem(handler: Task) -> str:
 
 
 def newest_option(tasks: Iterable[Task]) -> tuple[int, str]:
-    """Return the feature level that the tasks need and the option that needs it, or (0, "")."""
+    """Return the highest feature level that the tasks need and the option that needs it, or (0, "")."""
     newest = (0, "")
     for task in tasks:
         if task.headers:
@@ -114,7 +115,10 @@ def retries(task: Task) -> int:
 
 
 def backoff_ms(task: Task, attempt: int) -> int:
-    """Return the exponential backoff. A deterministic jitter of up to half spreads out tasks that failed together."""
+    """Return the exponential backoff after an attempt.
+
+    A deterministic jitter shortens it by up to half, so that tasks that failed together are not retried together.
+    """
     first = task.backoff_ms or BACKOFF_MS
     longest = task.backoff_max_ms or BACKOFF_MAX_MS
     doublings = min(attempt - 1, 40)

@@ -121,7 +121,8 @@ def _parse_revision_or_time(words: str, now: datetime) -> int | datetime:
     parts = _TIME.fullmatch(words)
     if parts is None:
         raise ValueError(words)
-    is_clearly_time = parts["day"] or parts["separator"] or parts["am_pm"]  # unlike "18 utc"
+    # A bare number with a zone, such as "18 utc", is not accepted as a time.
+    is_clearly_time = parts["day"] or parts["separator"] or parts["am_pm"]
     if not is_clearly_time:
         raise ValueError(words)
     return _parse_datetime(parts, now)

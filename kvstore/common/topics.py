@@ -3,7 +3,8 @@
     kvstore/topics/NAME/KEY       the newest message of this key; those before it are in the history
     kvstore/topics/NAME:ids/ID    a message with this id has been published
 
-The value is the message as it is. One with headers begins with them: NUL, a JSON object, a line feed.
+A message without headers is stored unchanged as the key's value. Headers are stored in front of the message, as a NUL
+byte, a JSON object and a line feed.
 """
 
 import json

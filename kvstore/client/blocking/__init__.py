@@ -100,8 +100,8 @@ class LoopThread:
             raise RuntimeError(
                 "a blocking call would deadlock the client's own event loop; use the asyncio client there"
             )
-        # At exit, the loop's thread is parked (blocked on purpose). A destructor that still makes a call must let it
-        # run.
+        # At exit, the loop's thread is blocked on purpose (parking.py). If a destructor makes a call after that,
+        # unblock the thread for the duration of the call.
         if self._parking.parked_by == threading.get_ident():
             with self._parking.lifted():
                 return self.run(call)
@@ -158,7 +158,7 @@ class _Process:
 
     lock = threading.RLock()
     thread: LoopThread | None = None
-    forks = 0  # higher in a child than in its parent
+    forks = 0  # the number of forks that led to this process, which reveals objects inherited from a parent
     inherited: Final[list[object]] = []  # the parent's objects, which must never be garbage-collected here
 
     @classmethod
@@ -177,8 +177,8 @@ def loop_thread() -> LoopThread:
     """Return this process's background loop, which is started on first use."""
     with _Process.lock:
         if _Process.thread is None:
-            # Publish the thread first. Under gevent, starting it runs other greenlets, and a lock that was made before
-            # the monkey-patching does not keep them out.
+            # Store the thread before starting it. Under gevent, starting a thread lets other greenlets run, and a lock
+            # that was created before the monkey-patching does not stop them from creating a second thread.
             _Process.thread = LoopThread(start=False)
             try:
                 _Process.thread.start()

@@ -42,8 +42,8 @@ def has_greenlets() -> bool:
 class _GreenLoop(asyncio.SelectorEventLoop):
     """A loop in a greenlet. It shares its thread with the program, which must not see it as the running loop.
 
-    Django, for one, refuses SQL queries while an event loop is running. So the loop steps aside wherever it lets other
-    greenlets run: when it waits, and when it starts a thread.
+    Django, for example, refuses SQL queries while an event loop is running. So this loop unregisters itself as the
+    running loop whenever other greenlets may run, which is when it waits and when it starts a thread.
     """
 
     def __init__(self) -> None:

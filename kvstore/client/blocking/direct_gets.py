@@ -68,7 +68,10 @@ class DirectGets:
         return GetResult.of(RangeResponse.FromString(response))
 
     def _call(self, thread: LoopThread, request: bytes, timeout: float, wait_seconds: float) -> bytes | None:
-        """Send the get on the direct connection, which is opened once gets are frequent. Returns None without one."""
+        """Send the get on the direct connection, or return None if there is no such connection.
+
+        The connection is opened only after GETS_MIN consecutive gets.
+        """
         now = time.monotonic()
         endpoint = self._pool.preferred
         was_idle = now > self._last_get_at + IDLE_SECONDS
@@ -104,7 +107,7 @@ class DirectGets:
 
 
 def _is_network_error(error: BaseException, is_early: bool) -> bool:
-    """Tell a failure of the connection from an exception that a signal handler of the program has raised.
+    """Return whether the error comes from the connection, and not from one of the program's signal handlers.
 
     is_early: the error came long before the socket's timeout was due, so it cannot be that timeout.
     """

@@ -57,6 +57,8 @@ class Parking:
 
 @final
 class _Trigger:
+    """Parks the loop's thread when `atexit` frees this object."""
+
     def __init__(self, parking: Parking) -> None:
         self._parking = parking
         self._process = os.getpid()

@@ -109,7 +109,7 @@ def trace_headers() -> Headers:
 
 
 def is_refused_by_learner(error: ClientError, pool: EndpointPool) -> bool:
-    """Return whether a learner has refused what another endpoint may serve."""
+    """Return whether a learner has refused the request, and the pool has another endpoint that may serve it."""
     return len(pool.endpoints) > 1 and KvError(error.code, error.message) == table.NOT_SUPPORTED_FOR_LEARNER
 
 
@@ -194,7 +194,7 @@ class Call(Generic[Q, R]):
             self._connected_at = self._loop.time()
 
     async def _back_off(self, error: ClientError, endpoint: Endpoint) -> bool:
-        """Wait until the next attempt is due. Returns False if there is to be none."""
+        """Wait until the next attempt is due. Returns False if the call must not be retried."""
         # After a diversion, spend at most a quarter of the remaining time on connecting to a healthier member.
         is_diverted = await self._diversions.move_if_diverted(error, endpoint, self._seconds_left / 4)
         wait: float | None = 0.0
@@ -220,7 +220,8 @@ class Call(Generic[Q, R]):
         seconds_left = self._seconds_left
         login_seconds = seconds_left
         if len(self._pool.endpoints) > 1:
-            # A login that hangs must not use up half of a long timeout. Later logins get longer, in case all are slow.
+            # A login that hangs must not use up half of a long timeout. The limit grows with the time that the call has
+            # taken, so that a login can still succeed if all members are slow.
             elapsed = self._timeout - seconds_left
             login_seconds = min(seconds_left / 2, LOGIN_SECONDS / 2 + elapsed)
         await endpoint.connect(self._time_for_member(min(self._dial_timeout, seconds_left)), login_seconds)
@@ -231,7 +232,7 @@ class Call(Generic[Q, R]):
         return self._send_hedged(endpoint)
 
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
-        """Go on waiting for an attempt that was sent before this object existed. The deadline counts from then."""
+        """Wait for an attempt that was sent before this object existed, and count the deadline from its start."""
         self._connected_at = first_attempt.since
         self._deadline = first_attempt.since + self._timeout
         if first_attempt.is_hedged:
@@ -285,6 +286,8 @@ class Call(Generic[Q, R]):
         if not is_only_endpoint and free_endpoints <= 0:
             return None
 
+        # A slow response is not enough if the second attempt may reach the same member, if the call may take long
+        # anyway, or if the limit on hedges is reached. Probes must then show that the member hangs.
         needs_evidence = is_only_endpoint or not self.is_prompt or not slow.hedge_limit.allows_another
         if needs_evidence and not self._pool.hangs_at(slow, self.probe_seconds):
             return None
@@ -414,7 +417,10 @@ class SmallRead(Call[Q, R]):
 
 @final
 class LongPoll(Call[Q, R]):
-    """A read that waits for an event. Many may be slow at once in a healthy cluster, so they look for a hang rarely."""
+    """A read that waits for an event.
+
+    Many such reads may be waiting at once in a healthy cluster, so they check for a hung member less often.
+    """
 
     poll_seconds = 0.5
     probe_seconds = 2.5

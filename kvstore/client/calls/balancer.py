@@ -1,7 +1,7 @@
 """Finds out whether an endpoint is a load balancer, and whether it leads to a member that hangs.
 
-A load balancer keeps choosing such a member, and the client cannot tell it not to. But two requests in a row reach two
-different members. So while a member hangs, a request that is safe to repeat is sent as a pair.
+A load balancer keeps choosing a hung member, and the client cannot prevent that. But two consecutive requests reach two
+different members. So while a member hangs, a request that is safe to repeat is sent as a *pair* of copies.
 """
 
 import asyncio
@@ -14,15 +14,16 @@ from kvstore.errors import Reason, reason_of
 
 T = TypeVar("T")
 
-SAMPLES: Final = 16  # how many responses are checked for their member, at first and after each failure
+# How many responses are sampled to see which member has sent them. Sampling starts again after each failure.
+SAMPLES: Final = 16
 PROBES: Final = 5  # the concurrent queries of one round: one for each member of a large cluster
-HEDGES_MAX: Final = 2  # per call
+HEDGES_MAX: Final = 2  # how many extra attempts a slow call may send through the load balancer
 PAIR_SECONDS: Final = 0.25  # after one request of a pair has failed, the other gets this long to succeed
 
 
 @final
 class Balancer:
-    """What the client knows about the load balancer that an endpoint may be."""
+    """Tracks whether one endpoint is a load balancer, and whether a member behind it hangs."""
 
     def __init__(self, query: Query, detector: HangDetector) -> None:
         self.is_present = False  # different members have responded on one connection
@@ -51,7 +52,7 @@ class Balancer:
         self._member_id = 0
 
     def has_hung_member(self) -> bool:
-        """Return whether a member hangs behind the load balancer. While one does, keep renewing the evidence."""
+        """Return whether a member hangs behind the load balancer. If so, probe again, since the finding expires."""
         if not (self.is_present and self._detector.hangs):
             return False
         self.probe(ROUND_SECONDS)
@@ -79,8 +80,8 @@ class Balancer:
                 if first.done():
                     return first.result()
                 if self.has_hung_member():
-                    # Other requests have been sent since `first`, so only a whole new pair is sure to reach two
-                    # members.
+                    # Other requests have been sent since `first`, so a single copy might reach the hung member too.
+                    # Only two consecutive copies are sure to reach different members.
                     return await first_success([first, send(), send()])
                 self.probe()
         finally:
@@ -88,7 +89,7 @@ class Balancer:
 
 
 async def first_success(responses: Sequence[Awaitable[T]]) -> T:
-    """Return the first response to copies of one request, and cancel the others."""
+    """Return the first successful response to several copies of a request, and cancel the other copies."""
     attempts = [asyncio.ensure_future(response) for response in responses]
     try:
         done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)

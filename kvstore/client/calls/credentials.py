@@ -25,7 +25,8 @@ TOKEN_FILE_SECONDS: Final = 1.0  # how long a token is used before its file is r
 TOKEN_BYTES_MAX: Final = 16 << 10
 _TOKEN: Final = re.compile(rb"[!-~]+")  # printable ASCII without spaces, such as a JWT
 
-Hedged = Callable[[Callable[[], Awaitable[str]]], Awaitable[str]]  # sends a login once or several times
+# A function that runs a login, and may send several copies of it to get past a member that hangs.
+Hedged = Callable[[Callable[[], Awaitable[str]]], Awaitable[str]]
 
 
 class Credentials:
@@ -120,7 +121,7 @@ class TokenFile(Credentials):
         return ""
 
     def refused(self, error: KvError) -> bool:
-        # The refusals of such a token have many texts, and each is a reason to read the file again.
+        # The server rejects an OpenID Connect token with various messages. Read the file again after any of them.
         return super().refused(INVALID_AUTH_TOKEN if error.code is Code.UNAUTHENTICATED else error)
 
 

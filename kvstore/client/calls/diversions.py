@@ -1,7 +1,10 @@
-"""Diversions: an unfit member (slow, stalled or leaderless) refuses a request, so that the client tries another.
+"""Moves a call or a stream away from an *unfit* member, which is one that is slow, stalled or without a leader.
 
-The client asks for that with a header. If it reaches no fit member, it omits the header for a while. A slow member then
-serves the client, and a member without a leader lets it wait.
+With the header `MAY_FAIL_OVER`, the client asks an unfit member to refuse the request, so that the client can try
+another member. Such a refusal is called a *diversion*.
+
+If the client cannot reach a fit member, it omits the header for a while. A slow member then serves the request, and a
+member without a leader makes the request wait.
 """
 
 import asyncio
@@ -16,13 +19,13 @@ from kvstore.errors import Reason
 
 MAY_FAIL_OVER: Final = (FAILOVER, "true")
 DIVERSIONS_MAX: Final = 6  # a load balancer may choose the same member several times in a row
-CONNECT_SECONDS: Final = 0.5
+CONNECT_SECONDS: Final = 0.5  # how long to wait for a connection to another member
 POLL_SECONDS: Final = 0.02
 
 
 @final
 class Diversions:
-    """The diversions of one call, or those of a stream since its last message."""
+    """Follows and counts the diversions of one call, or the diversions of a stream since its last message."""
 
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
@@ -52,7 +55,10 @@ class Diversions:
         return True
 
     async def _connected_successor(self, unfit: Endpoint, seconds: float) -> Endpoint | None:
-        """Dial all other endpoints at once. A member that is merely slow is better than a long wait for another."""
+        """Dial all other endpoints at once. Return the first that is connected, or None after `seconds`.
+
+        The wait is short, because using a slow member is better than waiting long for a connection to another member.
+        """
         for _ in range(1 + int(seconds / POLL_SECONDS)):
             if self._pool.is_closed:
                 break

@@ -3,7 +3,7 @@
 A request is passed to a channel only after the channel has connected. This makes write failover safe: if the channel
 never became READY, the request was never sent. After that, only a response reveals the outcome.
 
-A channel is either *native* (kvstore's own gRPC client) or one of grpcio.
+A channel comes either from kvstore's own gRPC client, in which case it is called *native*, or from grpcio.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ class Endpoint:
         self._on_connect = on_connect
         self._credentials = credentials
         self.failures = 0  # consecutive failures
-        self.failing_since = 0.0  # the loop's time of the first of those
+        self.failing_since = 0.0  # loop time of the first of the consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # after a refused batch, the loop time from which puts may be batched again
         self.hedge_limit = HedgeLimit()
@@ -71,7 +71,7 @@ class Endpoint:
 
     @cached_property
     def _native_channel(self) -> Any:
-        """The channel if it is native, and so can report its state without importing grpc, or else None."""
+        """The channel if it is native, or else None. A native channel reports its state without importing grpc."""
         return self.channel if hasattr(self.channel, "try_to_connect") else None
 
     @cached_property
@@ -137,7 +137,7 @@ class Endpoint:
         return "channel" in self.__dict__ and self.is_connected  # `cached_property` stores the channel there
 
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
-        """Connect and log in for a call of the program, and tell the pool's hooks. Raises as `open` does."""
+        """Call `on_connect`, and then `open`. The program's own calls connect through this method."""
         self._on_connect()
         await self.open(timeout, login_timeout)
 

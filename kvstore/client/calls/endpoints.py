@@ -20,9 +20,9 @@ from kvstore.rpc.wire.deadlines import Deadlines
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
 QUOTA_RETRY_SECONDS: Final = 2.0
-BACKOFF_SHARE: Final = 0.1  # a backoff prolongs an outage by at most this share
+BACKOFF_SHARE: Final = 0.1  # a backoff grows by at most this fraction of the time that its endpoint has been failing
 FAILURES_MAX: Final = 16  # the count of failures is an exponent, so it must not grow forever
-STAY_SECONDS: Final = 10.0  # how long the client remembers that it reaches no fit member
+STAY_SECONDS: Final = 10.0  # how long the client accepts an unhealthy member after failing to reach a healthy one
 
 
 class EndpointPool:
@@ -46,7 +46,9 @@ class EndpointPool:
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     def _new_endpoint(self, url: str) -> Endpoint:
-        hooks = self.connect_hooks  # an endpoint must not refer to its pool: see `close_when_dropped`
+        # The closure must not capture `self`. The finalizer in `close_when_dropped` holds the endpoints, so a reference
+        # from an endpoint would keep the pool alive forever.
+        hooks = self.connect_hooks
 
         def run_hooks() -> None:
             for hook in hooks:
@@ -117,7 +119,10 @@ class EndpointPool:
         return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
 
     def hangs_at(self, endpoint: Endpoint, probe_seconds: float = 0.0) -> bool:
-        """Return whether a member hangs at this endpoint while another works, and begin to look for evidence."""
+        """Return whether probes have shown that a member hangs at this endpoint while another member works.
+
+        This also starts new probes in the background, at most once in `probe_seconds`.
+        """
         if len(self.endpoints) == 1:
             endpoint.balancer.probe(probe_seconds)
             return endpoint.balancer.has_hung_member()
@@ -135,7 +140,7 @@ class EndpointPool:
         return not self._stays_until or self._stays_until < _now()
 
     def stay_with(self, unfit: Endpoint) -> None:
-        """Use a member that is not fit for a while, since no better one was reached."""
+        """Keep using an unhealthy member for a while, because no healthy member could be reached."""
         if not unfit.balancer.is_present:  # behind a load balancer, the next request may reach a better member
             self._stays_until = _now() + STAY_SECONDS
         self.prefer(unfit)
@@ -203,7 +208,8 @@ class EndpointPool:
 
 async def _close(endpoints: dict[str, Endpoint]) -> None:
     for endpoint in endpoints.values():
-        endpoint.detector.close()  # first, since a probe would open the others' channels
+        # Stop all probes before closing any channel, because a probe also opens the channels of other endpoints.
+        endpoint.detector.close()
     for endpoint in list(endpoints.values()):
         await endpoint.close()
 

@@ -1,7 +1,8 @@
 """Detects a member that hangs, as opposed to a call that takes long or a cluster that is slow as a whole.
 
-A second copy of a request helps only if a member hangs, and otherwise adds load. So a copy needs evidence: of
-several concurrent queries that need a quorum, one gets a quick response and another gets none.
+A second copy of a request helps only if a member hangs, and otherwise adds load. So the client first looks for evidence
+of a hang. It sends a *round* of concurrent queries, each of which needs a quorum. If one query gets a quick response
+and another gets no response, the cluster works and a member hangs.
 """
 
 import asyncio
@@ -11,10 +12,11 @@ from contextlib import suppress
 from typing import Any, Final, final
 
 PROBE_SECONDS: Final = 0.4  # a response within this time is quick
-FACTOR: Final = 5  # a member hangs if it is not quick, and takes this many times as long as the first response
-ROUND_SECONDS: Final = 2.0  # the mean time between rounds of queries, which must not add to an overload
-BURST_ROUNDS: Final = 20  # this many rounds may come sooner, which is enough to outlast an election
-MEMORY_SECONDS: Final = 5.0  # how long the evidence of a round counts
+# After a round's first response, the other queries get this multiple of its latency, and at least PROBE_SECONDS.
+FACTOR: Final = 5
+ROUND_SECONDS: Final = 2.0  # rounds are limited to one in this time on average, so that they do not worsen an overload
+BURST_ROUNDS: Final = 20  # how many rounds may exceed that rate, which is enough to keep probing during an election
+MEMORY_SECONDS: Final = 5.0  # how long a member counts as hung after a round has found it so
 
 Query = Callable[[], Awaitable[Any]]
 
@@ -36,7 +38,7 @@ class _RateLimit:
 
 @final
 class HangDetector:
-    """Collects the evidence for one endpoint, in rounds of queries."""
+    """Finds out whether a member hangs at one endpoint, by sending rounds of queries."""
 
     def __init__(self) -> None:
         self._hangs_until: float | None = None  # when the latest evidence of a hang expires
@@ -49,7 +51,7 @@ class HangDetector:
         return self._hangs_until is not None and _now() < self._hangs_until
 
     def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
-        """Begin a round in the background, unless the last began less than `interval` ago or rounds are too frequent.
+        """Begin a round in the background, at most once in `interval` seconds and within the rate limit.
 
         suspects: queries to the endpoint that may hang.
         witnesses: queries to other endpoints, which can only show that the cluster works.

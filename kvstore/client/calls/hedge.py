@@ -2,8 +2,8 @@
 
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
-Each member has at most one attempt of a call at a time. A single endpoint gets further attempts only while a
-member hangs behind it (hangs.py), since a busy cluster gains nothing from the same request twice.
+Each member has at most one attempt of a call at a time. If the client has only one endpoint, that endpoint gets further
+attempts only while it is a load balancer with a hung member behind it (hangs.py).
 
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.
@@ -24,10 +24,13 @@ POLL_SECONDS: Final = 0.1  # polling interval while no other member can take an 
 def slow_seconds(timeout: float) -> float:
     """Return the number of seconds after which an attempt counts as slow, given the call's timeout."""
     share = timeout / ATTEMPTS_MIN
-    return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS  # faster than `min`, and most calls need it
+    # This runs for most calls, and a conditional expression is faster than `min`.
+    return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
 
 
 class Hedged(Protocol):
+    """The part of a call that `Hedge` uses."""
+
     poll_seconds: float
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any] | None":
@@ -74,12 +77,16 @@ class Hedge:
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Stop the timer once the slow attempt has ended. Returns True if only this hedge has cancelled the caller."""
+        """Stop the timer once the slow attempt has ended.
+
+        Returns True if this hedge has cancelled the caller's task, and nothing else has cancelled it as well.
+        """
         self._is_waiting = False
         self._timers.remove(self, self._timer_key)
         if not self._has_interrupted:
             return False
 
-        # Withdraw this hedge's cancellation, as `asyncio.timeout` does. Any other new one must reach the caller.
+        # Withdraw this hedge's cancellation, as `asyncio.timeout` does. A cancellation from elsewhere must still reach
+        # the caller.
         cancellations = self._caller.uncancel()
         return cancellations <= self._earlier_cancellations

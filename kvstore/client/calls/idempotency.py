@@ -1,7 +1,8 @@
 """Finds out whether the cluster remembers idempotency keys, and makes the keys (kvstore/common/idempotency.py).
 
-etcd and older members ignore a key, and would apply a retried write again. So a write is retried only if a member
-reported before the first attempt that the whole cluster honours keys. That query never raises the feature level.
+etcd and older members ignore a key, and would apply a retried write again. So before the first attempt, the client
+queries a member for the cluster's features, and it retries the write only if the whole cluster honours keys. The query
+never raises the cluster's feature level.
 """
 
 import functools
@@ -65,6 +66,7 @@ class KeySource:
         self._prefix = ""  # the timestamp and random digits that the latest keys share
         self._prefix_ms = 0  # the log time in that prefix
         self._prefix_forks = 0  # the count of forks when that prefix was drawn
+        # How many keys have used the prefix. It starts at the maximum, so that the first key draws a new prefix.
         self._keys_with_prefix = len(_ALPHABET)
 
     def is_fresh(self) -> bool:
@@ -81,14 +83,15 @@ class KeySource:
             features = await endpoint.balancer.send_query(query)
         except rpc_error() as failure:
             error = to_client_error(failure, endpoint.url, mutation=False)
-            # If a proxy has no route for this query, assume that it never has one, unless the query has worked before.
+            # A proxy without a route for this query probably passes only etcd's API. But if the query has worked
+            # before, the missing route is a temporary failure.
             is_never_routed = has_no_route(failure) and not self.is_supported
             if isinstance(error, Unavailable | Overloaded) and not is_never_routed:
                 raise error from None
             self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
         else:
             endpoint.balancer.sample(features)
-            self.is_supported = features.retention_ms > 0  # the cluster remembers keys for that long
+            self.is_supported = features.retention_ms > 0  # `retention_ms` is how long the cluster remembers keys
             self.cluster_id = features.header.cluster_id
             self.level = features.level
             self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
@@ -96,7 +99,7 @@ class KeySource:
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
 
     def new_key(self) -> str:
-        """Return a new idempotency key: a timestamp, random digits, and one digit that counts.
+        """Return a new idempotency key: a timestamp, random digits, and a one-digit counter.
 
         Random digits cost a system call, so up to 16 keys of the same millisecond share them.
         """

@@ -45,7 +45,7 @@ class KeyedWrite(Write[Q, R]):
 
     is_prompt = True
     saves_time_for_retry = False
-    _query_timeouts = 0  # how often the query for the support of keys has timed out
+    _query_timeouts = 0  # how often the query in `_query_and_attempt` has timed out
 
     def __init__(
         self,
@@ -66,7 +66,8 @@ class KeyedWrite(Write[Q, R]):
         # The error of an earlier attempt that may have been applied. Once it is set, the key must not change.
         self._uncertain_failure = None
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
-        self._has_user = False  # whether the first attempt was authenticated; a retry must be the same
+        # Whether the first attempt carried a login token. Keys are remembered per user, so a retry must match it.
+        self._has_user = False
 
     @property
     def _is_repeatable(self) -> bool:

@@ -1,8 +1,9 @@
 """Lets a long-running client follow the cluster when the members that it was configured with are replaced.
 
-The client reads the list of members now and then, from any member that it knows. Once a configured member has left the
-cluster, the program's calls go to all current voters. If an endpoint is not an address that a member advertises, it may
-be a proxy, behind which the members cannot be reached. Such a client follows nothing.
+The client periodically reads the list of members from any member that it knows. Once a configured member has left the
+cluster, the client uses all current voters as its endpoints. If no member advertises a configured endpoint at the first
+poll, that endpoint may be a proxy, and the members may not be reachable directly. The client then stops polling and
+keeps its endpoints.
 """
 
 import asyncio
@@ -32,12 +33,13 @@ class Membership:
         self._configured_urls = list(pool.given)
         self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.given)
         self._cluster_id = 0  # 0 until the first poll has succeeded
-        self._voters: list[str] = []  # their URLs at the last poll
+        self._voters: list[str] = []  # the URLs of the voters at the last poll
         self._removed_urls: set[str] = set()  # the URLs of former members
         self._timer_or_poll: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._is_stopped = False
 
     def copy_from(self, other: "Membership") -> None:
+        """Adopt what another client has learned about the members."""
         self._cluster_id = other._cluster_id
         self._voters = other._voters
         self._removed_urls = set(other._removed_urls)
@@ -126,7 +128,8 @@ class Membership:
         members = {}
         for member in response.members:
             for url in member.clientURLs:
-                # Where a proxy ends TLS, the members advertise plain addresses, to which no password may go.
+                # If a proxy terminates TLS, the members advertise unencrypted addresses. A client that uses TLS must
+                # not send its password to those.
                 if is_secure(url) == self._is_secure:
                     members[url] = member
         return members

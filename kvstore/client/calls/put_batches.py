@@ -28,7 +28,7 @@ class PutBatch:
     def __init__(
         self, endpoint: Endpoint, timeout: float, wake_seconds: float, headers: Headers, room_bytes: int
     ) -> None:
-        """Schedule the sending.
+        """Create an empty batch, and schedule it to be sent.
 
         wake_seconds: after this long, the batch counts as slow and its puts may also be sent elsewhere.
         room_bytes: the maximum size of the request.

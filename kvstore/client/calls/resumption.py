@@ -26,8 +26,10 @@ from kvstore.errors import Code, Reason
 
 T = TypeVar("T")
 
-OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset or an election, is no outage
-LATE_TOKEN_SECONDS: Final = 60.0  # how long a stream that has worked waits for its expired token file to be replaced
+# An interruption is reported as an outage only after this long. A proxy's reset or an election takes less time.
+OUTAGE_SECONDS: Final = 2.0
+# If the token in a token file expires, a stream that has worked before waits this long for a new token.
+LATE_TOKEN_SECONDS: Final = 60.0
 # A member without a leader gets no events, so "hasleader" makes it close the stream.
 STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, FREQUENT))
 
@@ -48,8 +50,9 @@ class Resumption:
         self._endpoint = pool.preferred
         self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
-        self._failing_since: float | None = None  # the first failure since the last message
-        self._token_refused_since: float | None = None  # the first refusal of a token file since the last message
+        self._failing_since: float | None = None  # the time of the first failure since the last message
+        # The time at which the token file's token was first refused, since the last message.
+        self._token_refused_since: float | None = None
         self._has_ever_worked = False  # this stream or an earlier one has delivered a message
         self._silence = Silence(pool)
         self._avoided_endpoint = self._endpoint
@@ -79,7 +82,11 @@ class Resumption:
                     return error
 
     async def connect(self, dial_timeout: float) -> None:
-        """Connect to the endpoint of the last `pick`. Like a call, the first login leaves time for a second member."""
+        """Connect to the endpoint that `pick` returned last.
+
+        If there are other endpoints, the login gets half of the usual time, which leaves time to try a second member.
+        After a failure to connect, it gets the full time, in case all members are slow.
+        """
         login_seconds = LOGIN_SECONDS
         if len(self._pool.endpoints) > 1 and not isinstance(self.last_failure, NotConnected):
             login_seconds /= 2
@@ -128,7 +135,11 @@ class Resumption:
         return Unavailable(f"{problem} within {seconds:.1f} s{reason}")
 
     def avoid(self, silent: Endpoint) -> None:
-        """Avoid a member for a while, even if the others refuse streams while they replace it as their leader."""
+        """Avoid a member that has stopped responding, for OUTAGE_SECONDS.
+
+        If it was the leader, the other members refuse streams until they have elected a new one. Those refusals must
+        not send the stream back to this member.
+        """
         self._avoided_endpoint = silent
         self._avoids_until = asyncio.get_running_loop().time() + OUTAGE_SECONDS
 
@@ -187,9 +198,9 @@ class Resumption:
     def _handle_token_refusal(self, error: ClientError, now: float) -> bool:
         """Record that the token was refused, and return whether another attempt is worthwhile.
 
-        A login yields a valid token or fails, but a file may hold a token that is refused forever. So a file gets one
-        more attempt. If the token has merely expired, a stream that has worked reports an outage and waits for a new
-        one.
+        With a password, a new login either yields a valid token or fails. A token file, however, may hold a token that
+        is refused forever, so it gets only one more attempt. The exception is an expired token on a stream that has
+        worked before: the stream reports an outage, and waits for the file to be replaced.
         """
         if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
             return True

@@ -144,8 +144,8 @@ class Calls:
 
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
-        # To get past a hung member, a request is sent twice. Only an idempotency key gives both copies the same
-        # response.
+        # While a member hangs behind a load balancer, each request is sent twice. The write then needs an idempotency
+        # key after all, so that both copies get the same response.
         if self.meets_hung_member():
             return self.repeat(method, request, timeout)
         return self._call(Write, method, request, timeout, is_idempotent=True)
@@ -226,7 +226,7 @@ class Calls:
         return asyncio.get_running_loop().time() >= endpoint.batches_from
 
     def _first_headers(self) -> Headers:
-        """Return the headers of a first attempt: the trace context, and whether an unfit member should refuse it."""
+        """Return a first attempt's headers: the trace context, and the permission for an unhealthy member to refuse."""
         headers = trace_headers()
         if not self._pool.wants_diversion:
             return headers

@@ -1,14 +1,16 @@
 """Decides when a stream has been silent for too long.
 
-A proxy responds to pings itself, so only a stream's own heartbeats show that its member is alive. A stream gives up
-early only if it can reach another member. etcd sends no heartbeats, and only has to respond once.
+A proxy responds to HTTP/2 pings itself, so only the heartbeats on a stream show that its member is alive. A current
+member sends *frequent* heartbeats, one each second. An older member sends *slow* heartbeats, one every
+HEARTBEAT_SECONDS. etcd sends no heartbeats, so its streams may stay silent after their first message.
 
-Time is counted in polls, since a deadline would also pass while the program blocks its own event loop.
+Silence is measured by counting the calls of `poll`, which a timer makes every POLL_SECONDS. A clock would also count
+the time during which the program blocks its own event loop and cannot receive anything.
 
 A stream is given up in any of these cases:
 
 1. It has had no message at all, and a member is known to hang behind the load balancer.
-2. It has been silent for SILENT_SECONDS and there is another member, or else for MISSED_HEARTBEATS slow heartbeats.
+2. It has been silent for SILENT_SECONDS. With slow heartbeats or no other member, MISSED_HEARTBEATS sets the limit.
 3. A heartbeat was recently late, and probes (cheap queries) show that its member hangs while another member works.
 """
 
@@ -21,11 +23,13 @@ from kvstore.common.reserved import HEARTBEAT_SECONDS
 
 POLLS_PER_HEARTBEAT: Final = 20
 POLL_SECONDS: Final = HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT
-SILENT_SECONDS: Final = 2.5  # the limit if the heartbeats are frequent and there is another member
-MISSED_HEARTBEATS: Final = 3  # the limit otherwise
-QUICK_ATTEMPTS: Final = 8  # so many streams in a row get one poll to respond, while a member hangs behind a balancer
-LATE_SECONDS: Final = 1.25  # a member sends a frequent heartbeat each second
-SUSPICION_POLLS: Final = 6  # enough for a round of probes
+SILENT_SECONDS: Final = 2.5  # the allowed silence if the heartbeats are frequent and there is another member
+MISSED_HEARTBEATS: Final = 3  # in all other cases, the allowed silence is this many times HEARTBEAT_SECONDS
+# While a member hangs behind a load balancer, a new stream is given up if it has had no message by its first poll. This
+# happens to at most this many consecutive streams.
+QUICK_ATTEMPTS: Final = 8
+LATE_SECONDS: Final = 1.25  # a frequent heartbeat is late after this much silence
+SUSPICION_POLLS: Final = 6  # how many polls check for a hang after a late message; probes need that long
 PROBE_INTERVAL_SECONDS: Final = 1.0
 
 
@@ -69,7 +73,9 @@ class Silence:
 
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
-        self._limit_factor = 1  # doubles with each timeout, since a large message may need longer on a slow link
+        # Multiplies the allowed silence. It doubles with each timeout, because on a slow link a large message may delay
+        # the heartbeats behind it.
+        self._limit_factor = 1
         self._quick_attempts = 0  # the streams in a row that were given up early because of a hung member
 
         self._stream = _StreamState(Suspicion(pool, pool.preferred))
@@ -91,7 +97,8 @@ class Silence:
         if not is_heartbeat:
             return False
 
-        # The first heartbeat comes at once, so only a later one shows that the link is free.
+        # The first heartbeat is sent before any data, so only a later heartbeat shows that no large message is holding
+        # up the stream.
         if self._stream.has_heartbeats:
             self._limit_factor = 1
         self._stream.has_heartbeats = True

@@ -79,14 +79,18 @@ def to_client_error(error: "AioRpcError", url: str, *, mutation: bool, is_stream
 
     reason = _reason_code(error)
     is_interrupted = not reason and _is_interruption(code, details, is_stream)
-    # The program's own cancellation has no status, so CANCELLED comes from a proxy or from a member that is stopping.
+    # If the program cancels a call, it gets no gRPC status. So the status CANCELLED comes from a proxy or from a member
+    # that is stopping.
     if is_interrupted or code is Code.CANCELLED:
         return Unavailable(f"the call to {url} was interrupted: {details}", outcome_unknown=mutation)
     return from_status(code, details, mutation=mutation, reason=reason)
 
 
 def has_no_route(error: "AioRpcError") -> bool:
-    """Return whether this is a proxy's 404 in gRPC's form, as Envoy sends it. kvstore and etcd always give a text."""
+    """Return whether the error is Envoy's form of a 404: the code UNIMPLEMENTED without a message.
+
+    kvstore and etcd always send a message with that code.
+    """
     return error_of(error) == KvError(Code.UNIMPLEMENTED, "")
 
 

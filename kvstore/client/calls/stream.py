@@ -15,7 +15,8 @@ from kvstore.client.errors import (
     Unavailable,
 )
 
-# A streamed read resumes after each break. If this many in a row come before a new item, it raises instead.
+# A streamed read is resumed when its stream breaks. It raises the error instead if the stream breaks this many times
+# without delivering a new item.
 BREAKS_MAX: Final = 3
 
 
@@ -27,8 +28,10 @@ class Stream:
         self._endpoint = endpoint
         self._pool = pool
         self._read_timeout: asyncio.Timeout | None = None  # set while a read waits
-        self._silent_seconds = 0.0  # of that read, counted in polls
-        self.message: Any = None  # the message read ahead, or at the end gRPC's EOF, which is false
+        # How long the pending read has waited. Each poll adds POLL_SECONDS, so a blocked event loop does not count.
+        self._silent_seconds = 0.0
+        # The next message to be yielded. At the end of the stream, this is gRPC's EOF marker, which is falsy.
+        self.message: Any = None
 
     async def fetch(self, timeout: float) -> None:
         """Read the next message into `message`."""
@@ -49,7 +52,10 @@ class Stream:
 
     @contextmanager
     def leaving_hung_member(self, late_seconds: float) -> Iterator[None]:
-        """Meanwhile, end a read early if a message has taken `late_seconds` and probes show that the member hangs."""
+        """Within the block, make a read time out early if its member hangs.
+
+        Once a read has waited for `late_seconds`, `Suspicion` sends cheap queries to find out whether the member hangs.
+        """
         loop = asyncio.get_running_loop()
         suspicion = Suspicion(self._pool, self._endpoint)
         timer: asyncio.TimerHandle
@@ -61,7 +67,7 @@ class Stream:
                 return
             self._silent_seconds += POLL_SECONDS
             if suspicion.poll(is_late=self._silent_seconds > late_seconds):
-                self._read_timeout.reschedule(0)  # a time in the past
+                self._read_timeout.reschedule(0)  # a time in the past, so the read raises TimeoutError
 
         timer = loop.call_later(POLL_SECONDS, poll)
         try:

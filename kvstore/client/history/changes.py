@@ -19,7 +19,7 @@ async def read_changes(
     has_filters: the request has fields that older members would ignore.
     """
     cursor = _Cursor()
-    breaks = 0  # the streams in a row that have broken without a new change
+    breaks = 0  # how many consecutive streams have broken without delivering a new change
     while True:
         cursor.resume(request, limit)
         stream = await calls.open(lambda e: e.history.Read, request, timeout)
@@ -27,7 +27,7 @@ async def read_changes(
         try:
             async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
-                    # A member that knows the filters always sets this field.
+                    # A member that supports the filters always sets `last_revision`.
                     if has_filters and not message.last_revision:
                         raise Unimplemented("the member runs an earlier version that does not support history filters")
                     warn(message.warning)
@@ -46,13 +46,13 @@ async def read_changes(
 
 @final
 class _Cursor:
-    """How far a read has got. A new stream restarts at the beginning of a revision, so it repeats some changes."""
+    """The position of a read. A new stream starts at the beginning of a revision, so it repeats some changes."""
 
     def __init__(self) -> None:
         self.delivered = 0
         self._revision = 0  # the revision of the last delivered change
         self._delivered_of_revision = 0
-        self._repeats_left = 0  # the changes at the start of this stream that have been delivered before
+        self._repeats_left = 0  # how many of this stream's next changes an earlier stream has already delivered
 
     def resume(self, request: pb.ReadHistoryRequest, limit: int) -> None:
         """Adjust the request for the next stream."""

@@ -36,7 +36,9 @@ async def follow_lists(
     now = asyncio.get_running_loop().time
     progress = _Progress(request, seen)
     responded_at = _NEVER
-    limit_factor = 1  # doubles with each timeout, since a large message may need longer on a slow link
+    # Multiplies the time for which a stream may be silent. It doubles with each timeout, because a large message may
+    # need longer on a slow link.
+    limit_factor = 1
     while True:
         stream = await _open_follow(calls, request, timeout, responded_at)
         opened_at = now()
@@ -63,7 +65,10 @@ async def follow_lists(
 
 
 async def _open_follow(calls: Calls, request: pb.FollowRequest, timeout: float, responded_at: float) -> Stream:
-    """Open a stream. The first one raises its errors; a later one retries until `timeout` after the last response."""
+    """Open a stream, and retry until `timeout` seconds after `responded_at`, the time of the last response.
+
+    If there has been no response yet, errors are raised without a retry.
+    """
     now = asyncio.get_running_loop().time
     while True:
         try:

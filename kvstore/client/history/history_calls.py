@@ -122,7 +122,7 @@ class HistoryCalls:
         kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, keys_in)
         head = await kvs.open()
 
-        # A stream that resumes must read the same state.
+        # Pin the request to this revision, so that a stream that is reopened after a failure reads the same state.
         request.revision = head.revision
         request.time = 0
         return PastKeys(head.revision, head.time, kvs)
@@ -171,7 +171,8 @@ class HistoryCalls:
         items = Past(self._calls, lambda e: e.history.Diff, request, timeout, differences_in)
         head = await items.open()
 
-        # A stream that resumes must read the same state.
+        # Pin the request to these revisions, so that a stream that is reopened after a failure compares the same
+        # states.
         request.from_revision = head.from_revision
         request.to_revision = head.to_revision
         request.from_time = request.to_time = 0

@@ -60,7 +60,7 @@ class Past(Generic[T]):
         return self._stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        breaks = 0  # the streams in a row that have broken without a new item
+        breaks = 0  # how many consecutive streams have broken without delivering a new item
         while True:
             assert self._stream is not None, "iterated over twice"
             stream = self._stream

@@ -101,7 +101,8 @@ class Session:
     async def run(self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
         task = asyncio.ensure_future(work)
-        # `self.lost` would count as telling the program of a loss, even if `work` finishes at the same time.
+        # Wait for the keep-alive's event directly. `self.lost` would record that the program knows of the loss, which
+        # is not true if `work` finishes at the same time.
         lost = asyncio.ensure_future(self.lost() if self._kept is None else self._kept._lost.wait())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)

@@ -13,7 +13,8 @@ from kvstore.common import levels
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
 
-_PAUSE_TRIES: Final = 10  # attempts of `pause_schedule`, whose write fails if the schedule has changed or run
+# How often `pause_schedule` tries its write, which fails if the schedule has changed or run since it was read.
+_PAUSE_TRIES: Final = 10
 
 
 class AdministrationCalls(TaskCallsBase):

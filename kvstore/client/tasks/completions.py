@@ -26,8 +26,8 @@ class CompletionBatcher:
 
     def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
         fits_batch = timeout is None and request.ByteSize() <= COMPLETION_BYTES_MAX
-        # While a member hangs, each request is sent twice and needs an idempotency key, which CompleteMany does not
-        # take.
+        # While a member hangs behind a load balancer, each request is sent twice and so needs an idempotency key.
+        # CompleteMany does not support such keys.
         if not fits_batch or self._calls.meets_hung_member():
             return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""The calls that delete finished tasks. A request deletes one task, so the client finds the tasks that go with it.
+"""The calls that delete finished tasks. A request deletes one task, so the client must find the related tasks.
 
 A *run* is a task that executes a workflow, and may have child tasks. A *group* is a set of tasks with a *final task*,
 which waits for the others. Each of the others has the final task's id in its field `then`.
@@ -118,7 +118,9 @@ class DeletingCalls(FindingCalls):
         queue = selection.get("queue", "")
         if queue.startswith(SUBSCRIPTION_QUEUE):
             selection.setdefault("state", "failed")  # a subscription's dead letters
-        if finished_before is not None:  # a task is submitted before it finishes, and the index has that time
+        # The index has only the time of submission. A task is submitted before it finishes, so the same bound narrows
+        # the search.
+        if finished_before is not None:
             selection.setdefault("until", finished_before)
 
         tasks: AsyncIterator[TaskInfo] = self.find_all(newest_first=True, timeout=timeout, **selection)
@@ -210,8 +212,8 @@ class _Deletion:
         except NotFound as error:
             if error.reason_code != Reason.RESULT_PRUNED:
                 raise
-            # Only the fact that the task has completed is left. Assume that it was a run, so that any children are
-            # found.
+            # Pruning has left only the fact that the task completed. Treat the task as a workflow run, so that any
+            # children are still found.
             status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
             task = TaskInfo.of(status)
 
@@ -269,7 +271,7 @@ class _Deletion:
             yield part
 
     async def _delete_batch(self, tasks: Sequence[TaskInfo]) -> None:
-        # Wait for all, so that nothing is deleted after the call has raised an error.
+        # Let all deletions finish before raising an error, so that nothing is deleted after the call has failed.
         for error in await asyncio.gather(*map(self._delete_or_refuse, tasks), return_exceptions=True):
             if error is not None:
                 raise error
@@ -278,7 +280,8 @@ class _Deletion:
         """Delete a task that a filter or a search for parts has found. A refusal is recorded, not raised."""
         if task.id in self._progress.visited:
             return
-        if task.is_partial_match:  # not marked as visited, since it may yet go as a part of a whole match
+        # A partial match is not marked as visited, because it may still be deleted as a part of another task.
+        if task.is_partial_match:
             self._progress.refuse(
                 task.id, "the text may be a part of a longer word, number or address; delete the task by id"
             )

@@ -1,10 +1,10 @@
 """Records which tasks one call has deleted, which it has refused, and which of those are worth another try.
 
 The *parts* of a task are the children of a workflow run, or the members of a group for which the task is the final
-task. A member has the final task's id in its field `then`. Two refusals can be lifted later in the same call:
+task. A member has the final task's id in its field `then`. In two cases, the same call may retry a refused task:
 
-- A task stays while one of its parts is left.
-- A member stays while its final task exists and has not completed, since the final task still needs the result.
+- A task cannot be deleted until all of its parts are deleted.
+- A member cannot be deleted while its final task exists and has not completed, since that task needs its result.
 """
 
 from typing import final
@@ -18,8 +18,10 @@ class DeletionProgress:
 
     def __init__(self) -> None:
         self.deleted: dict[str, str] = {}  # each deleted task, with the id of its parent if it has one
-        self.visited: set[str] = set()  # a filter may match a task and its parts, and reused ids may form a cycle
-        self._refusals: dict[str, str] = {}  # why each refused task stays
+        # The tasks that have been examined. A task can be reached twice, because a filter may match both a task and its
+        # parts, and because reused ids may form a cycle.
+        self.visited: set[str] = set()
+        self._refusals: dict[str, str] = {}  # the reason why each refused task was not deleted
         self._deleted_by_others: set[str] = set()
         self._waiting_for_final: dict[str, TaskInfo] = {}
         self._waiting_for_parts: dict[str, tuple[TaskInfo, list[str]]] = {}  # each task with the ids of its parts
@@ -46,7 +48,7 @@ class DeletionProgress:
         self._waiting_for_parts[task.id] = task, part_ids
 
     def pop_unblocked(self) -> list[TaskInfo]:
-        """Return the tasks whose wait is over, and let them be visited again."""
+        """Return the refused tasks that can now be retried, and remove them from `visited`."""
         unblocked = [member for member in self._waiting_for_final.values() if member.then in self.deleted]
         for task, part_ids in self._waiting_for_parts.values():
             if not self.blocking_part(task, part_ids):
@@ -61,7 +63,8 @@ class DeletionProgress:
     def blocking_part(self, task: TaskInfo, part_ids: list[str]) -> str | None:
         """Return the id of a part that prevents the task's deletion, if there is one.
 
-        A group member that only waits for the deletion of this task does not count, or each would wait for the other.
+        A group member that is only waiting for this task's deletion is ignored. Otherwise, the member and the task
+        would wait for each other forever.
         """
         for id_ in part_ids:
             if id_ in self.deleted or id_ in self._deleted_by_others:

@@ -14,7 +14,7 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
-PAGE_TASKS: Final = 1000  # the most that a member returns
+PAGE_TASKS: Final = 1000  # the maximum number of tasks that a member returns in one page
 
 
 class TaskFilters(TypedDict, total=False):
@@ -184,7 +184,7 @@ def _bound_ms(option: str, time: datetime | float | None) -> int:
 
 
 def _omits_messages(request: pb.TaskListRequest) -> bool:
-    """Of a subscription's messages, the index has only the dead letters."""
+    """Return whether the request lists a subscription's messages from the index, which has only its dead letters."""
     if not request.newest_first:
         return False
     return request.queue.startswith(SUBSCRIPTION_QUEUE) and request.state != pb.FAILED

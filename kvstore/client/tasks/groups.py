@@ -21,7 +21,8 @@ async def submit_in_parts(
         response = await send(TaskSubmitRequest(tasks=first))
         return response.ids[0], bool(response.duplicates)
 
-    position = GroupPart(group=secrets.token_hex(16))  # the random text ties the parts together
+    # This random id tells the cluster which requests belong to one group.
+    position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
     # Normally the last response carries the final task's ID. A cluster with older members creates each part's tasks
@@ -30,7 +31,8 @@ async def submit_in_parts(
     for part in others:
         request = TaskSubmitRequest(tasks=part, part=position)
         for task in request.tasks:
-            task.then = final_id  # the final task, which waits for this one; "" unless its id is known already
+            # `then` names the final task, which waits for this task. It is "" if the final task's id is not known yet.
+            task.then = final_id
         response = await send(request)
         position.offset += len(part)
 

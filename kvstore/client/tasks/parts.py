@@ -25,7 +25,7 @@ class Unreadable:
 
 @final
 class PartFinder:
-    """Finds parts for one deletion. It does not look for those in `deleted`, which grows meanwhile."""
+    """Finds the parts of tasks for one deletion. It skips the ids in `deleted`, which grows during the deletion."""
 
     def __init__(self, calls: FindingCalls, deleted: Container[str], timeout: float | None) -> None:
         self._calls = calls
@@ -41,7 +41,7 @@ class PartFinder:
                 yield part
 
     async def _group_members(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
-        """Yield the members of the group whose final task this is. Their ids follow from its id and its payload."""
+        """Yield the members of the group whose final task is `task`. Their ids are derived from that task."""
         final_task = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
         known_ids: set[str] = set()
         for id_ in member_ids(final_task, chosen_ids(final_task)):
@@ -64,7 +64,8 @@ class PartFinder:
         """Yield a run's children. In place of a child that has expired, yield that child's children."""
         journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
         start_entries = {}  # the journal entry that started each child, by the child's id
-        end_entries = {}  # the entry of each child's end, by the `key` that it shares with the start
+        # The journal entry that recorded each child's end, by its `key`. The child's start entry has the same key.
+        end_entries = {}
         for entry in journal:
             if entry.kind == "child" and not entry.error:
                 child_id = entry.data.decode()
@@ -76,7 +77,7 @@ class PartFinder:
             start_entries.pop(child.id, None)
             yield child
 
-        # The list has omitted the remaining children, so they are deleted, unreadable or expired.
+        # `find_all` did not return the remaining children, so they are deleted, unreadable or expired.
         for id_, start in start_entries.items():
             if id_ in self._deleted_ids:
                 continue
@@ -117,8 +118,10 @@ class _GroupScan:
     def __init__(self, calls: FindingCalls, timeout: float | None) -> None:
         self._calls = calls
         self._timeout = timeout
-        self._scanned_period: tuple[int, int] | None = None  # in Unix milliseconds; it is never listed again
-        self._members: dict[str, dict[str, int]] = {}  # by final task: the ids, with their times of submission
+        # The start and end of the period scanned so far, in Unix ms.
+        self._scanned_period: tuple[int, int] | None = None
+        # For the id of each final task, the submission time of each of its members by the member's id.
+        self._members: dict[str, dict[str, int]] = {}
         self._lock = asyncio.Lock()
 
     async def members(self, final_task: TaskInfo) -> list[str]:

@@ -214,7 +214,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         with suppress(Unimplemented):  # the member predates CompleteMany
             response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, timeout=None)
             outcomes = zip(attempts, response.attempts, strict=False)  # the cluster may return no outcomes at all
-            attempts = [attempt for attempt, outcome in outcomes if outcome.code]  # the refused ones are retried singly
+            # Keep the attempts that were refused, which are retried one by one below.
+            attempts = [attempt for attempt, outcome in outcomes if outcome.code]
         for id_, token in attempts:
             with suppress(PreconditionFailed):
                 await self.complete(id_, token)
@@ -270,7 +271,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         """Send a checkpoint of a workflow run, which leaves its attempt open."""
         if request.checkpoint.is_status:
             await self._calls.require_level(levels.RUN_STATUS, "set_status", timeout=None)
-        if request.checkpoint.drop:  # it only deletes journal entries
+        if request.checkpoint.drop:  # this checkpoint only deletes journal entries
             return await self._write_without_key(lambda e: e.tasks.Complete, request, timeout=None)
         if request.tasks:
             await require_features(self._calls, request.tasks, request=None, timeout=None)

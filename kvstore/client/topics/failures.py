@@ -26,7 +26,7 @@ BLAMELESS: Final = (
 
 
 def count_failure(earlier: int, subscription: str, error: ClientError) -> int:
-    """Return the number of a call's failed tries, and log the second, the fourth, the eighth and so on."""
+    """Add one to the `earlier` failures of a call, and return the sum. Log failure number 2, 4, 8 and so on."""
     tries = earlier + 1
     is_power_of_two = tries.bit_count() == 1
     if tries > 1 and is_power_of_two:

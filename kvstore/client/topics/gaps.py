@@ -111,7 +111,7 @@ async def follow_past_gaps(
 
 
 def _ignore_warning(_text: str) -> None:
-    """Drop a warning of pruning. Pruning waits for this subscription, so the warning concerns other topics."""
+    """Ignore a warning that history was pruned. Pruning waits for this subscription, so it affected other topics."""
 
 
 def _resume_after(request: FollowRequest, offset: Offset) -> None:

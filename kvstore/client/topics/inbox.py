@@ -93,7 +93,7 @@ class Inbox:
         self._is_closed = True
         self._wakeup.set()
         async with AsyncExitStack() as stack:
-            # Look the session up late, since the background task may still replace it.
+            # The lambda reads `_session` only at exit, because the background task may still replace the session.
             stack.push_async_callback(lambda: self._session.__aexit__(None, None, None))
             if self._receiver is not None:
                 self._receiver.cancel()
@@ -123,7 +123,8 @@ class Inbox:
                 attempt, gap = self._buffer.popleft()
             except IndexError:
                 break
-            must_wait = gap is not None or must_confirm(attempt)  # the cluster must first record some starts
+            # Reporting a gap needs the event loop. So does an attempt whose start the cluster must record first.
+            must_wait = gap is not None or must_confirm(attempt)
             message = None if must_wait else _decode(attempt)
             if not isinstance(message, Message):  # leave it to `next`, which also dead-letters a malformed message
                 self._buffer.appendleft((attempt, gap))

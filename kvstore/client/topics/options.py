@@ -107,7 +107,8 @@ def _check_start(from_revision: int | None, from_time: object, only_new: bool) -
 
 def _is_time(value: object) -> bool:
     if isinstance(value, int):
-        # Seconds and milliseconds would be read as a time in 1970, and would replay every message.
+        # A Unix time in seconds or milliseconds would be read as nanoseconds. That is a time in 1970, so every message
+        # would be replayed.
         is_in_seconds_or_ms = 10**9 < value < 10**13
         return not is_in_seconds_or_ms
     return isinstance(value, datetime | None)

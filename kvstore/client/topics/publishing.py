@@ -1,6 +1,7 @@
 """The client's calls that publish to topics and append to event streams.
 
-A message with an id is written together with a *marker*: a key for that id, which reveals a repeat until it expires.
+A message with an id is written together with a *marker*, which is a key named after that id. Until the marker expires,
+another message with the same id is recognised as a duplicate.
 """
 
 import asyncio

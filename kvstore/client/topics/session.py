@@ -66,7 +66,7 @@ class SubscriptionSession(Session):
         self.needs_pause = False
 
     def _poll_lease(self) -> _Lease:
-        """Take note of any new renewal, and judge the lease by the age of the last one."""
+        """Record any new renewal, and return IN_DOUBT if the last renewal is too old to rely on."""
         keep_alive = self._kept
         assert keep_alive is not None
         if self._renewals_seen != keep_alive.renewals:

@@ -85,7 +85,7 @@ class ConsumerSpans:
             span.end()
 
     def restore_context(self) -> int | None:
-        """If one of these spans is current, restore the context from before it, and return its key, or else None.
+        """Restore the context that preceded the current message's span. Returns the span's key, or None without one.
 
         OpenTelemetry's `detach` would fail if the loop has moved to another thread or task since `attach`.
         """

@@ -80,7 +80,7 @@ __all__ = [
     "to_bytes",
 ]
 
-if not TYPE_CHECKING:  # a type checker would then accept any name
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
     __getattr__, __dir__ = lazy_exports(
         __name__, ["arguments", "keys", "transactions", "events", "changes", "leases", "members", "maintenance"]
     )

@@ -1,4 +1,4 @@
-"""Finds what a value loses on its way through JSON: the types of its keys, whole keys, or fields."""
+"""Detects what is lost when a value is sent as JSON: the types of dict keys, colliding keys, or unknown fields."""
 
 import dataclasses
 import json

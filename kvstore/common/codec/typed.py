@@ -77,13 +77,14 @@ def decode(data: Any, hint: Any) -> Any:
     if is_set_or_tuple and isinstance(data, list):
         return _make_set_or_tuple(_convert_items(decode, data, hint, origin), origin)
 
-    # Each step leaves alone what is meant for the other. The data's shape cannot decide, since bytes arrive as a dict.
+    # `_convert_items` ignores scalar types and `decode_scalar` ignores containers, so apply both. The shape of the data
+    # cannot tell which one is needed, because bytes are encoded as a dict.
     data = _convert_items(decode, data, hint, origin)
     return decode_scalar(data, origin)
 
 
 def _decode_literal(data: Any, hint: Any) -> Any:
-    """Of the annotations that are not classes, only a Literal of enum members needs decoding."""
+    """Decode data whose annotation is not a class. Only a Literal of enum members needs a conversion."""
     for choice in get_args(hint):
         if isinstance(choice, Enum) and choice.value == data:
             return choice

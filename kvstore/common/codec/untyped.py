@@ -31,7 +31,7 @@ def key_warning(what: str, data: bytes, hint: Any) -> str:
 
 
 def encode_untyped(value: Any) -> Any:
-    """Like `encode`, for a value without an annotation: each part of it is converted as its own class says."""
+    """Like `encode`, but for a value without an annotation. Each nested value is encoded by its own class."""
     data = value
     if not isinstance(value, list | tuple | set | frozenset | dict):
         data = encode(value, type(value))
@@ -48,7 +48,7 @@ def encode_untyped(value: Any) -> Any:
 
 
 def encode_tagged(value: Any, hint: Any) -> Any:
-    """Like `encode`, but a class in a union is always named, so that `decode_untagged` does not have to guess it."""
+    """Like `encode`, but always tag a record in a union with its class, so that the receiver need not guess."""
     value_class = type(value)
     if value_class in _records_in_union(hint):
         return tagged(encode(value, value_class), value_class)
@@ -56,7 +56,10 @@ def encode_tagged(value: Any, hint: Any) -> Any:
 
 
 def decode_untagged(data: Any, hint: Any) -> Any:
-    """Like `decode`, for data whose sender did not know `hint`. In a union of classes, the fields choose the class."""
+    """Like `decode`, but for data whose sender did not know `hint`.
+
+    For a union of several dataclasses or models, choose the class whose fields match the data exactly.
+    """
     records = _records_in_union(hint)
     if len(records) < 2:
         return decode(data, hint)

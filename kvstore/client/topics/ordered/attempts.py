@@ -121,7 +121,7 @@ class Attempts:
             return failure.delay
         first = self._subscription.backoff_ms or BACKOFF_MS
         longest = self._subscription.backoff_max_ms or BACKOFF_MAX_MS
-        doublings = min(failure.attempts - 1, 40)  # more would only make a huge number
+        doublings = min(failure.attempts - 1, 40)  # the cap keeps the shifted number small
         return min(first << doublings, longest) / 1000
 
     def _count_failure(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:

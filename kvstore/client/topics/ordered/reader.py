@@ -33,7 +33,7 @@ class ChangeReader:
         self.error: Exception | None = None  # the error that stopped reading; it is raised after `pending` is delivered
         self.backlog_end: Offset | None = None  # the last change that existed when reading began, once it is known
         self._calls = calls
-        self._last_offset = after  # of the newest change that has been read
+        self._last_offset = after  # the offset of the newest change that has been read
         self._wakeup = wakeup  # wakes the subscriber
         self._has_room = asyncio.Event()
         subscription = request.subscription
@@ -87,7 +87,7 @@ class ChangeReader:
             await self._has_room.wait()
 
     def _deliverable_changes(self, batch: list[Change | CaughtUp]) -> list[Change]:
-        """Return the changes to deliver."""
+        """Return the changes of the batch that are new and meant for this subscriber."""
         changes = [item for item in batch if isinstance(item, Change)]
         # A subscriber to all keys must not see its own commits.
         changes = [change for change in changes if not change.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
@@ -96,7 +96,7 @@ class ChangeReader:
         if changes and changes[0].revision <= last_revision:  # a new stream repeats the start of a revision
             changes = [change for change in changes if (change.revision, change.sub) > self._last_offset]
         if self._reads_topics:
-            # Most changes have no request id, so testing it first saves a call.
+            # Only a change with a request ID can be a reclaim. Most changes have none, which saves the function call.
             changes = [change for change in changes if not (change.request_id and _is_reclaimed(change))]
         if self._pattern is not None:
             changes = [change for change in changes if _has_topic(change, self._pattern)]

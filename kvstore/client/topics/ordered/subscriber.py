@@ -217,7 +217,7 @@ class Subscriber:
                 await asyncio.wait([self._lock_watch], timeout=backoff)  # a sleep that ends early if the lock is lost
 
         await self._attempts.start(_offset(change))
-        if reader is self._reader and self._is_next(change):  # a restart may have come in between
+        if reader is self._reader and self._is_next(change):  # `restart` may have rewound during the waits above
             self._deliver(reader.pending.popleft())
             if self._run_timer.is_enabled:
                 self._run_timer.start(change, on_expiry=self._fail_overdue_change)
@@ -268,7 +268,7 @@ class Subscriber:
         return self._may_commit(change) and _offset(change) > self.turn.committed_offset
 
     def is_acknowledged(self, change: Change) -> bool:
-        """Return whether an acknowledgement of this turn, sent or not, covers the change."""
+        """Return whether the change has been acknowledged in this turn, even if that is not yet committed."""
         if change is self._redelivery.change or not self._may_commit(change):
             return False
         return _offset(change) <= max(self.turn.committed_offset, self.turn.acked_offset)
@@ -352,7 +352,8 @@ class Subscriber:
         failure = await self._attempts.fail(offset, error, is_final=is_final, delay=delay)
         if failure.is_dead_letter and self._is_next(change):
             assert self._reader is not None
-            await self._deliver_or_dead_letter(self._reader)  # now, since the program may be about to exit
+            # Store the dead letter now instead of at the next delivery, because the program may be about to exit.
+            await self._deliver_or_dead_letter(self._reader)
 
     def _rewind_one(self, last: Change) -> None:
         """Put the last delivered change back, so that it is delivered again."""

@@ -68,8 +68,10 @@ class Turn:
         self._has_next_turn = False  # this same subscriber has gone on to wait for the lock again
 
         self._stored_value: bytes | None = None  # `committed_offset` as its key holds it; None if there is no key
-        self._sent_offset: Offset | None = None  # the offset of the last commit, unless that is known to have failed
-        self._last_commit: tuple[Offset, list[txn.Operation]] | None = None  # to recognise a repeated `advance`
+        # The offset of the last commit that was sent, or None if that commit is known to have failed.
+        self._sent_offset: Offset | None = None
+        # The offset and the writes of the last `advance`, kept to recognise a repeated call.
+        self._last_commit: tuple[Offset, list[txn.Operation]] | None = None
         self._commit_mutex = asyncio.Lock()  # serializes commits, since each one compares the previous offset
 
         self._unsent_ack: Offset | None = None  # the newest acknowledged offset that still waits to be committed
@@ -286,7 +288,10 @@ class Turn:
         return True
 
     def _report_dropped_writes(self, offset: Offset, writes: list[txn.Operation]) -> None:
-        """Raise or warn of writes for an offset that is committed already, unless they repeat the last commit."""
+        """Report writes that are dropped because their offset is already committed.
+
+        Raises ValueError if a later offset is committed too. Otherwise warns, unless the writes repeat the last commit.
+        """
         if offset < self.committed_offset:
             revision, _ = offset
             raise ValueError(f"subscription offset has already advanced past the change at revision {revision}")
@@ -336,7 +341,8 @@ class Turn:
         self, when: Sequence[Compare], then: Sequence[txn.AnyRequest], tasks: Sequence[Task], submitted: Submitted
     ) -> bool:
         """Commit with `Client.txn`, which skips duplicate tasks instead of failing."""
-        if submitted.repeated:  # all tasks exist, and sending them would need feature level 4
+        # All the tasks exist already. Leave them out, because tasks in `Client.txn` need feature level 4.
+        if submitted.repeated:
             result = await self._client.txn(when, then)
             warn_if_reused(task for task in tasks if task.id in submitted.duplicates)
         else:
