@@ -21,7 +21,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Generic, Protocol, Self, TypeVar
 
-from kvstore.client import Client
+from kvstore.client import preload  # noqa: F401
 from kvstore.client.auth import AuthCalls
 from kvstore.client.blocking import (
     Blocking,
@@ -36,6 +36,7 @@ from kvstore.client.blocking import (
     with_shortcut,
 )
 from kvstore.client.blocking.direct_gets import DirectGets
+from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
 from kvstore.client.durations import Duration
 from kvstore.client.errors import WatchCanceled

@@ -189,7 +189,11 @@ class LenientRun(Run):
 
         recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.loaded_until]
         added = {describe(entry) for entry in recent if entry.kind in EFFECTS} - unused
-        fields = {"task": journal.store.id, "records": sorted(unused)[:NAMES_MAX], "new": sorted(added)[:NAMES_MAX]}
+        fields = {
+            "task": journal.store.id,
+            "records": tuple(sorted(unused)[:NAMES_MAX]),
+            "new": tuple(sorted(added)[:NAMES_MAX]),
+        }
         if is_finished and added:
             log.warning(
                 "the replay left records unused and ran new steps; if one was renamed, it has run twice", **fields
