@@ -82,19 +82,24 @@ class Actions:
             _, _, request = heappop(self._timed)
             self._ready_queue_of(request)[request] = None
 
-    def start_ready(self, may_start: Callable[[EntryRequest], bool]) -> None:
-        """Start the ready actions that `may_start` allows, as far as the limits have room. Writes go first."""
+    def start_ready(self, may_start: Callable[[EntryRequest], bool]) -> list[EntryRequest]:
+        """Start the ready actions that `may_start` allows, as far as the limits have room. Writes go first.
+
+        Returns the requests that it has taken from the ready queues.
+        """
+        chosen: list[EntryRequest] = []
         if self.ready_writes:
-            self._start_from(self.ready_writes, self.running_writes, may_start)
+            chosen += self._start_from(self.ready_writes, self.running_writes, may_start)
         if self.ready_steps:
-            self._start_from(self.ready_steps, self.running_steps, may_start)
+            chosen += self._start_from(self.ready_steps, self.running_steps, may_start)
+        return chosen
 
     def _start_from(
         self,
         ready: OrderedDict[EntryRequest, None],
         running: "set[asyncio.Task[object]]",
         may_start: Callable[[EntryRequest], bool],
-    ) -> None:
+    ) -> list[EntryRequest]:
         chosen: list[EntryRequest] = []
         for request in ready:
             if len(running) + len(chosen) >= ACTIONS_MAX:
@@ -111,6 +116,7 @@ class Actions:
             branches = request.operation.branch.branches
             context.run(follow_attempt, request.attempt_context, branches.attempt_context)
             request.task = self.start(request.action, running, context)
+        return chosen
 
     def start(self, action: Action, running: "set[asyncio.Task[object]]", context: Context) -> "asyncio.Task[object]":
         """Run an action as a task, which is in `running` until it ends."""

@@ -17,6 +17,11 @@ NOTE: Final = "note"  # the key of the VALUE entries that belong to no operation
 STRICT_STAMP: Final = 1
 LENIENT_STAMP: Final = 2
 
+# The `data` of a PATCH entry is JSON, and holds the answer that the run has got from `patched`.
+PATCH_APPLIED: Final = b"true"  # the run takes the new code path
+PATCH_SKIPPED: Final = b"false"  # the run takes the old code path; only lenient runs record this
+PATCH_RETIRED: Final = b'"retired"'  # the run takes the new code path, and its code no longer has the old one
+
 
 def stamp_of(entry: JournalEntry, mode: int) -> Sequence[int]:
     """Return the numbers of the entry's stamp, or nothing if it has no stamp of this mode."""

@@ -18,7 +18,7 @@ from math import inf
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.branches import Branch
-from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entries import PATCH_APPLIED, Kind
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Journal
 
@@ -67,7 +67,7 @@ class Replay:
 
     def _expect(self, entry: JournalEntry) -> None:
         self.unclaimed[entry.key] = entry
-        if entry.kind == Kind.PATCH and entry.data == b"true":
+        if entry.kind == Kind.PATCH and entry.data == PATCH_APPLIED:
             self.unclaimed_patches[entry.key] = entry
 
     def identity(self, *values: object) -> str:

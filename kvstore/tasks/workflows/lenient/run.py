@@ -29,7 +29,7 @@ from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.workflows.branches import Branch, is_handling_error
 from kvstore.tasks.workflows.deliveries import ALL_EVENTS, EntryRequest
-from kvstore.tasks.workflows.entries import EFFECTS, Kind
+from kvstore.tasks.workflows.entries import EFFECTS, PATCH_APPLIED, PATCH_SKIPPED, Kind
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.cancellation import Cancellation
@@ -118,11 +118,11 @@ class LenientRun(Run):
 
         def fields() -> dict[str, Any]:
             if is_past or self.replay.is_behind(operation.branch):
-                return {"data": b"false"}
-            return {"data": b"true"}
+                return {"data": PATCH_SKIPPED}
+            return {"data": PATCH_APPLIED}
 
         entry = await self.record(operation, Kind.PATCH, fields)
-        return entry.data != b"false"
+        return entry.data != PATCH_SKIPPED
 
     def _is_added_to_past(self, operation: LenientOperation) -> bool:
         """Whether the stamps prove that new code has added this call to a part of the run that is over."""

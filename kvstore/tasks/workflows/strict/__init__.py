@@ -1,1 +1,1 @@
-"""The mode `strict=True`: a cancellation is asyncio's (run.py), and the past is read-only (replay.py)."""
+"""Workflows with `strict=True`, whose replay must repeat exactly what the run did before. Begin with run.py."""

@@ -16,7 +16,7 @@ _FACTOR: Final = 1_000_003
 
 @final
 class StrictDeliveries(Deliveries):
-    """Keeps the run's fingerprint."""
+    """Hands journal entries to the operations that wait for them, and keeps the run's fingerprint up to date."""
 
     _deliveries_hash = 0  # a hash of which operation has received which entry, in order
     _waiting_sum = 0  # the sum of the waiting calls' hashes, so that the order in which branches start does not count
@@ -28,13 +28,16 @@ class StrictDeliveries(Deliveries):
         return 1 + state_hash  # 0 is reserved for "no fingerprint"
 
     def _count(self, request: EntryRequest, sign: int) -> None:
+        """Count a request that begins to wait (`sign` is 1) or stops waiting (-1)."""
         super()._count(request, sign)
         self._waiting_sum += sign * request.operation.call_hash
 
     def _complete(self, request: EntryRequest, entry: JournalEntry) -> None:
+        """Deliver the entry, and add that delivery to the hash."""
         delivery = request.operation.call_hash + entry.number
         self._deliveries_hash = (self._deliveries_hash * _FACTOR + delivery) % _MODULUS
-        if entry.kind not in INTERIM or request.is_interrupted:
+        ends_operation = entry.kind not in INTERIM or request.is_interrupted
+        if ends_operation:
             self.last_end_number = max(self.last_end_number, entry.number)
         super()._complete(request, entry)
 
@@ -44,7 +47,7 @@ class StrictDeliveries(Deliveries):
         if not self._journal.rewinds.last_at < number <= self._journal.loaded_until:
             return None
         if not self._offers or self._offers[0].rank != number:
-            return None
+            return None  # no operation waits for this entry
 
         request, entry = self.peek()
         is_interruption = entry.kind == Kind.RETRY and entry.state == CANCELLED

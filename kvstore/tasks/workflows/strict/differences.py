@@ -6,7 +6,6 @@ astray". *Lenient* code is a version of the workflow without `strict=True`.
 """
 
 from dataclasses import dataclass
-from math import inf
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
@@ -15,7 +14,7 @@ from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.replay import Operation, describe, unknown_patch, went_astray
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
-from kvstore.tasks.workflows.strict.replay import StrictReplay
+from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
 
 
 @dataclass(slots=True)
@@ -26,7 +25,7 @@ class Differences:
     branches: Branches
 
     def compare_before(self, number: float) -> Failure | None:
-        """Return how the replay differs before the delivery of this entry, or None. Infinity is the journal's end.
+        """Return how the replay differs before the delivery of this entry (or at END_OF_JOURNAL), or None.
 
         The stamps that agree with the replay are consumed.
         """
@@ -38,13 +37,13 @@ class Differences:
 
         stamp = self.replay.consume_stamps(number, self.deliveries.fingerprint)
         if stamp is not None:
-            return self._astray(f"the run had made other calls before entry {stamp.seen + 1} of the journal")
+            return self._astray(f"the run had made other calls before entry {stamp.taken_after + 1} of the journal")
 
         interruption = self.deliveries.missed_interruption(number)
         if interruption is not None:
             return self._astray(f"the run had interrupted {describe(interruption)} at entry {number} of the journal")
 
-        if number == inf and self._has_call_before_suspension():
+        if number == END_OF_JOURNAL and self._has_added_call_before_suspension():
             return self._astray(f"the run had waited without it after entry {self.journal.suspended_at} of the journal")
         return None
 
@@ -53,17 +52,19 @@ class Differences:
         waiting = [request.operation for request in reversed(self.deliveries.requests)]
         return [operation for operation in waiting if operation.key not in self.journal.first_number_by_key]
 
-    def _has_call_before_suspension(self) -> bool:
+    def _has_added_call_before_suspension(self) -> bool:
         """Whether a call without a record precedes a suspension by lenient code.
 
-        That code leaves no fingerprints, but suspends a run only when each waiting call has a record.
+        That code leaves no fingerprints, but suspends a run only when each waiting call has a record. So a call
+        without one must have been added since. A suspension from before the run was last resumed proves nothing.
         """
-        suspended_at = self.journal.suspended_at
+        suspended_at = self.journal.suspended_at  # the number of the last entry that the run had read by then
         if not self.replay.follows_lenient_code or suspended_at <= self.journal.rewinds.last_at:
             return False
 
-        earliest = min([call.called_after for call in self._unrecorded_calls()], default=inf)
+        earliest = min([call.called_after for call in self._unrecorded_calls()], default=END_OF_JOURNAL)
         if earliest == suspended_at:
+            # If the run was not waiting, a stopping worker suspended it, and may have left this call unstarted.
             return self.deliveries.was_waiting_at(suspended_at)
         return earliest < suspended_at
 
@@ -71,16 +72,16 @@ class Differences:
         """Return a failure that contrasts what the function does now with `past`."""
         unrecorded = self._unrecorded_calls()
         if not unrecorded:
-            return went_astray(line="", difference=f"{self._activity()}, but {past}")
+            return went_astray(line="", difference=f"{self._describe_activity()}, but {past}")
 
         operation = unrecorded[0]
         if record is not None:
             operation = _most_similar(unrecorded, record)
-            past += _mismatch(operation, record)
+            past += _describe_mismatch(operation, record)
         call = f"the {operation.kind} {operation.name}".rstrip()
         return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {past}")
 
-    def _activity(self) -> str:
+    def _describe_activity(self) -> str:
         root = self.branches.root
         assert root is not None
         if not root.done():
@@ -100,7 +101,7 @@ def _most_similar(calls: list[Operation], record: JournalEntry) -> Operation:
     return candidates[0]
 
 
-def _mismatch(operation: Operation, record: JournalEntry) -> str:
+def _describe_mismatch(operation: Operation, record: JournalEntry) -> str:
     """Say why a record does not belong to an operation, unless their names show that."""
     if operation.name != record.name:
         return ""

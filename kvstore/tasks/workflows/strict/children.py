@@ -1,0 +1,36 @@
+"""Cancels the child tasks of a strict run that has been cancelled."""
+
+from contextvars import copy_context
+from typing import final
+
+from kvstore.tasks.workflows.actions import Actions
+from kvstore.tasks.workflows.deliveries import Action, EntryRequest
+
+
+@final
+class ChildCanceller:
+    """Delays the cancellation of a run's children until none of them is still being submitted.
+
+    The run learns a child's id only when the submission has ended, so an earlier cancellation would miss that child.
+    """
+
+    def __init__(self, actions: Actions, cancel_children: Action) -> None:
+        self._actions = actions
+        self._cancel_children = cancel_children
+        self._submissions: list[EntryRequest] = []
+        self._has_started = False
+
+    def track_submissions(self, started_requests: list[EntryRequest]) -> None:
+        """Remember the requests that submit a child, and forget the submissions that have ended."""
+        self._submissions = self._running_submissions()
+        self._submissions += [request for request in started_requests if request.operation.kind == "child"]
+
+    def start_if_ready(self) -> None:
+        """Start to cancel the children in the background, at most once."""
+        if self._has_started or self._running_submissions():
+            return
+        self._has_started = True
+        self._actions.start(self._cancel_children, self._actions.running_writes, copy_context())
+
+    def _running_submissions(self) -> list[EntryRequest]:
+        return [request for request in self._submissions if request.task in self._actions.running_steps]
