@@ -53,7 +53,7 @@ from kvstore.state.plain_puts import time_of
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
-from kvstore.state.tasks.admission.permissions import refuse_isolated
+from kvstore.state.tasks.admission.permissions import refuse_command
 from kvstore.state.tasks.commands import attempts
 from kvstore.state.txn import AppliedResult
 
@@ -353,7 +353,7 @@ class Applier:
         # could wrongly fail, because the id or name may belong to another team's task or schedule by now.
         if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= LEVEL_TASK_INDEX:
             return group.auth.table.refuse_stale(who)
-        return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
+        return refuse_command(group.auth.table, who, request.task, self.tasks.lifecycle.rows, self.tasks.ledger)
 
     async def _apply_request(
         self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, responds: bool

@@ -31,7 +31,7 @@ from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks.admission import level7_quotas, quotas
 from kvstore.state.tasks.admission.ids import resolve_names
 from kvstore.state.tasks.admission.limits import check_room
-from kvstore.state.tasks.admission.permissions import refuse, refuse_isolated
+from kvstore.state.tasks.admission.permissions import refuse_command, refuse_command_basic
 from kvstore.state.tasks.commands import (
     appends,
     attempts,
@@ -253,8 +253,8 @@ class Tasks:
         """
         table = group.auth.table
         if table.enabled:
-            rule = refuse_isolated if self.lifecycle.level >= LEVEL_ISOLATION else refuse
-            refused = rule(table, command, who, self._rows, self.ledger)
+            rule = refuse_command if self.lifecycle.level >= LEVEL_ISOLATION else refuse_command_basic
+            refused = rule(table, who, command, self._rows, self.ledger)
             if refused is not None:
                 raise refused.fresh()
 

@@ -20,7 +20,7 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.auth import refuse_at_once
-from kvstore.state.tasks.admission.permissions import refuse_isolated
+from kvstore.state.tasks.admission.permissions import refuse_command
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import NO_TASK, queue_of
@@ -97,7 +97,7 @@ def _permission_error(store: MvccStore, ledger: Ledger, request: Request) -> KvE
     identity = Identity(request.user, request.auth_revision)
     refusal = table.refuse_user(identity) or refuse_at_once(table, identity, request, _txn_of(request))
     if refusal is None and request.HasField("task"):
-        return refuse_isolated(table, request.task, identity, TaskRows(store), ledger)
+        return refuse_command(table, identity, request.task, TaskRows(store), ledger)
     return refusal
 
 

@@ -31,7 +31,7 @@ from kvstore.server.space.tenants import is_large, own_limits
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import RETRY_MS
-from kvstore.state.tasks.admission.permissions import is_job_queue, refuse_isolated
+from kvstore.state.tasks.admission.permissions import is_job_queue, refuse_command
 from kvstore.state.tasks.rows import TaskRows
 
 log = structlog.get_logger(__name__)
@@ -128,7 +128,7 @@ class Reserve:
         if not (store.auth.enabled and request.task.HasField("submit")):
             return None
         identity = Identity(request.user, request.auth_revision)
-        return refuse_isolated(store.auth, request.task, identity, TaskRows(store), self._replica.tasks.ledger)
+        return refuse_command(store.auth, identity, request.task, TaskRows(store), self._replica.tasks.ledger)
 
     def _was_applied_before(self, proposal: Proposal) -> bool:
         """Whether a request with this idempotency key has been applied before, so that this one adds nothing."""

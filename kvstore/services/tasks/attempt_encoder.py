@@ -15,7 +15,7 @@ from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt, TaskState
 from kvstore.state.queue_commands import Tasks
-from kvstore.state.tasks.admission.permissions import refuse_task
+from kvstore.state.tasks.admission.permissions import refuse_reading_task
 from kvstore.state.tasks.commands.losses import is_suspect
 from kvstore.state.tasks.ledger.index import is_run
 from kvstore.state.tasks.reads import read_status
@@ -45,7 +45,7 @@ def check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
     revision, sub = offset
     if sub == GAP_SUB:
         return  # this dead letter reports a range of pruned messages, and has no message of its own
-    if refuse_task(store.auth, who, status.task, store):
+    if refuse_reading_task(store.auth, who, status.task, store):
         return  # the error below would reveal something about the message
 
     event = store.get(schema.event_row(revision, sub))

@@ -40,7 +40,7 @@ from kvstore.services.tasks.cursors import Cursors
 from kvstore.services.tasks.search import END, id_at, search
 from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks.admission.ids import id_to_read
-from kvstore.state.tasks.admission.permissions import refuse_queue, refuse_task
+from kvstore.state.tasks.admission.permissions import refuse_reading_queue, refuse_reading_task
 from kvstore.state.tasks.commands.indexing import has_index
 from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, qualifiers, queue_of, read_options, read_status
@@ -109,7 +109,7 @@ class Lists:
         auth = self._store.auth
         who = self._server.auth.identify(call)
         if request.queue:
-            check(refuse_queue(auth, who, request.queue))
+            check(refuse_reading_queue(auth, who, request.queue))
         else:
             check(auth.refuse_stale(who))
 
@@ -122,7 +122,7 @@ class Lists:
 
     def _may_see(self, who: Identity, status: TaskStatus) -> bool:
         auth = self._store.auth
-        return not auth.enabled or refuse_task(auth, who, status.task, self._store) is None
+        return not auth.enabled or refuse_reading_task(auth, who, status.task, self._store) is None
 
     # -- newest first --------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class Lists:
             raise _no_index_error(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
         for _ in range(INDEX_POLLS):
             if has_index(self._server.tasks.ledger.totals, self._store.feature_level):
-                return cache(lambda queue: refuse_queue(auth, who, queue) is None)
+                return cache(lambda queue: refuse_reading_queue(auth, who, queue) is None)
             await asyncio.sleep(POLL_SECONDS)
         raise _no_index_error("the cluster is still indexing the tasks from before its upgrade")
 
@@ -231,7 +231,7 @@ class Lists:
         if sees_all or not has_index(ledger.totals, self._store.feature_level):
             return _ALL_TASKS
 
-        may_read = cache(lambda queue: refuse_queue(auth, who, queue) is None)
+        may_read = cache(lambda queue: refuse_reading_queue(auth, who, queue) is None)
         async with search(self._server, request.queue, request.state) as task_index:
             ids = await task_index.ids(SORTED_MAX, lambda queue: may_read(queue) and not is_subscription(queue))
         if ids is None:  # there are too many to sort

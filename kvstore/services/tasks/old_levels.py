@@ -16,7 +16,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.services.permissions import check
 from kvstore.state.tasks.admission.limits import check_room
-from kvstore.state.tasks.admission.permissions import refuse_change, refuse_isolated
+from kvstore.state.tasks.admission.permissions import refuse_command, refuse_writing_queue
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import unknown_tasks
 from kvstore.state.tasks.options import with_handlers
@@ -38,7 +38,7 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
     if store.feature_level < schema.LEVEL_ISOLATION:
         rows = TaskRows(store)
         if store.auth.enabled:
-            check(refuse_isolated(store.auth, command, who, rows, ledger))
+            check(refuse_command(store.auth, who, command, rows, ledger))
         check_room(command, rows, ledger)
 
 
@@ -65,8 +65,8 @@ def _check_name_is_free(store: MvccStore, schedule: TaskSchedule, who: Identity)
     old = read_schedule(TaskRows(store), schedule.name)
     if old is None:
         return
-    may_replace = refuse_change(store.auth, who, old.task.queue) is None
-    may_create = refuse_change(store.auth, who, schedule.task.queue) is None
+    may_replace = refuse_writing_queue(store.auth, who, old.task.queue) is None
+    may_create = refuse_writing_queue(store.auth, who, schedule.task.queue) is None
     if may_create and not may_replace:
         raise KvError(
             Code.FAILED_PRECONDITION,

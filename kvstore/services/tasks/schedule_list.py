@@ -14,7 +14,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSchedule,
     TaskSchedulesRequest,
 )
-from kvstore.state.tasks.admission.permissions import refuse_queue
+from kvstore.state.tasks.admission.permissions import refuse_reading_queue
 from kvstore.state.tasks.reads import PAGE_BYTES
 from kvstore.state.tasks.tables.schedules import given_name, list_schedules, stored_name
 
@@ -37,7 +37,7 @@ async def visible_schedules(
         for schedule in batch:
             schedule.name = given_name(schedule.name)
             schedule.creator = ""
-            if not _is_requested(request, schedule) or refuse_queue(store.auth, who, schedule.task.queue):
+            if not _is_requested(request, schedule) or refuse_reading_queue(store.auth, who, schedule.task.queue):
                 continue
 
             # A name is the cursor, so a page must have all schedules with that name.

@@ -50,7 +50,7 @@ from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
 from kvstore.state.tasks.admission.ids import id_to_read
-from kvstore.state.tasks.admission.permissions import refuse_queue, refuse_task
+from kvstore.state.tasks.admission.permissions import refuse_reading_queue, refuse_reading_task
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
@@ -217,7 +217,7 @@ class TaskService:
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
     def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
-        check(refuse_task(self._server.store.auth, who, status.task, self._server.store))
+        check(refuse_reading_task(self._server.store.auth, who, status.task, self._server.store))
         if status.is_pruned:
             raise PRUNED.fresh()
 
@@ -257,7 +257,7 @@ class TaskService:
             queue = queue_of(rows, request.id)
             if queue is None:
                 raise NO_TASK.fresh()
-            check(refuse_queue(store.auth, self._server.auth.identify(call), queue))
+            check(refuse_reading_queue(store.auth, self._server.auth.identify(call), queue))
         if journal is None:
             raise no_journal(rows, request.id).fresh()
 
@@ -303,14 +303,14 @@ class TaskService:
         who = self._server.auth.identify(call)
         check(table.refuse_stale(who))
         for name in request.names:
-            check(refuse_queue(table, who, name))
+            check(refuse_reading_queue(table, who, name))
 
         names = set(ledger.queues)
         if request.with_finished:
             names.update(ledger.usage.stored)  # includes the queues that have only finished tasks
         if request.names:
             names.intersection_update(request.names)
-        visible = [name for name in sorted(names) if refuse_queue(table, who, name) is None]
+        visible = [name for name in sorted(names) if refuse_reading_queue(table, who, name) is None]
         self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in visible]))
 
     # -- notifying calls that wait -------------------------------------------------------------------

@@ -16,7 +16,7 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
-from kvstore.state.tasks.admission.permissions import refuse_taking_tasks_isolated
+from kvstore.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.state.tasks.ledger.queue_state import Worker
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
@@ -68,7 +68,7 @@ class WorkerCleanup:
             is_active = bool(worker.row.capacity or worker.attempts)
             if is_active and worker.row.user:
                 who = Identity(worker.row.user, table.revision)
-                if refuse_taking_tasks_isolated(table, worker.all_queues, who, ledger) is not None:
+                if refuse_taking_tasks(table, who, worker.all_queues, ledger) is not None:
                     self.denied(worker.id, worker.row.stream)
 
     def find_worker(self, worker_id: int, stream_id: int) -> Worker | None:

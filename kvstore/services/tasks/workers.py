@@ -37,7 +37,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
-from kvstore.state.tasks.admission.permissions import refuse_taking_tasks_isolated, refuse_task
+from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_taking_tasks
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
@@ -323,17 +323,17 @@ class WorkerStream:
             self._close(LOGGED_OUT, is_denied=is_user_deleted)
             return
         worker = self._cleanup.find_worker(self._worker_id, self._stream_id)
-        if worker is not None and refuse_taking_tasks_isolated(table, worker.all_queues, who, ledger) is not None:
+        if worker is not None and refuse_taking_tasks(table, who, worker.all_queues, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)
 
     def _may_receive(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
-        if refuse_taking_tasks_isolated(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
+        if refuse_taking_tasks(store.auth, who, [delivery.queue], self._server.tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
         task_id = delivery.item
         task = read_options(TaskRows(store), task_id)
-        return refuse_task(store.auth, who, task, store) is None
+        return refuse_reading_task(store.auth, who, task, store) is None
 
     # To the worker
 
@@ -363,7 +363,7 @@ class WorkerStream:
         who = self._login.identity()  # this cannot fail, since a stream is closed when its login ends
         queues = () if worker is None else worker.queues
         ledger = self._server.tasks.ledger
-        if store.auth.enabled and refuse_taking_tasks_isolated(store.auth, queues, who, ledger) is not None:
+        if store.auth.enabled and refuse_taking_tasks(store.auth, who, queues, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
             return
 

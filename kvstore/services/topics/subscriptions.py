@@ -43,7 +43,12 @@ from kvstore.services.topics.lag import LagMeter
 from kvstore.services.topics.warning import warning_for
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.tasks.admission.permissions import refuse, refuse_change, refuse_queue, refuse_taking_tasks_isolated
+from kvstore.state.tasks.admission.permissions import (
+    refuse_command_basic,
+    refuse_reading_queue,
+    refuse_taking_tasks,
+    refuse_writing_queue,
+)
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
@@ -145,7 +150,7 @@ class SubscriptionService:
     async def _require_ordered(self, call: Call, name: str) -> None:
         """Raise KvError unless the caller may change the subscription, and the cluster supports ordered ones."""
         who = self._server.auth.identify(call)
-        check(refuse_change(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
+        check(refuse_writing_queue(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
         await self._server.features.require_level(_ORDERED_FEATURE, schema.LEVEL_DELIVERY, who.user)
 
     def _encode_pause(self, name: str) -> bytes:
@@ -171,7 +176,7 @@ class SubscriptionService:
         ledger = self._server.tasks.ledger
         if store.auth.enabled:
             command = TaskCommand(set_subscription=request)
-            check(refuse(store.auth, command, self._server.auth.identify(call), TaskRows(store), ledger))
+            check(refuse_command_basic(store.auth, self._server.auth.identify(call), command, TaskRows(store), ledger))
 
     def _check_pattern(self, requested: Subscription) -> None:
         """Refuse a new pattern that looks like another system's wildcards, unless a topic has exactly that name."""
@@ -298,7 +303,7 @@ class SubscriptionService:
         ledger = self._server.tasks.ledger
         queue = SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
-            check(refuse_taking_tasks_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
+            check(refuse_taking_tasks(store.auth, self._server.auth.identify(call), [queue], ledger))
         subscription = ledger.subscriptions.get(queue)
         if subscription is None or not subscription.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
@@ -318,7 +323,7 @@ class SubscriptionService:
         check(table.refuse_stale(who))
 
         def is_listed(name: str) -> bool:
-            return name > request.after and refuse_queue(table, who, SUBSCRIPTION_QUEUE + name) is None
+            return name > request.after and refuse_reading_queue(table, who, SUBSCRIPTION_QUEUE + name) is None
 
         subscriptions = await self._lag.measure(is_listed, PAGE + 1)
         check_unchanged(self._server, table)

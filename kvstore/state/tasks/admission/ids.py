@@ -24,7 +24,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSchedule, TaskSubmitRequest
 from kvstore.state.tasks.admission.limits import SCHEDULES_MAX
-from kvstore.state.tasks.admission.permissions import refuse_change, refuse_queue
+from kvstore.state.tasks.admission.permissions import refuse_reading_queue, refuse_writing_queue
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.redirects import follow
 from kvstore.state.tasks.rows import TaskRows
@@ -199,12 +199,12 @@ def _exact_match(table: AuthTable, user: str, name: str, queue_by_name: Callable
 
 
 def _may_use(table: AuthTable, user: str, queue: str) -> bool:
-    may_read = refuse_queue(table, Identity(user, table.revision), queue) is None
+    may_read = refuse_reading_queue(table, Identity(user, table.revision), queue) is None
     return may_read or _may_change(table, user, queue)
 
 
 def _may_change(table: AuthTable, user: str, queue: str) -> bool:
-    return refuse_change(table, Identity(user, table.revision), queue) is None
+    return refuse_writing_queue(table, Identity(user, table.revision), queue) is None
 
 
 def _usable_queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, count: int) -> list[str]:

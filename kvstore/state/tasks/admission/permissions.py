@@ -3,11 +3,12 @@
 For example, a user needs write access to the key kvstore/tasks/mail to submit or cancel tasks in the queue `mail`, and
 read access to see or run them. What a request does to ordinary keys is checked elsewhere (state/auth.py).
 
-There are two sets of rules, because old log entries must be replayed by the rules of their time. `refuse` has the basic
-rules. From LEVEL_ISOLATION on, `refuse_isolated` applies instead, which also closes the indirect ways to affect another
-user's queue: joining its task groups, naming it for a failure handler, or taking over its workers.
+Each `refuse_<action>(table, who, ...)` returns the error that forbids the user `who` that action, or None if it is
+allowed. So `a or b` checks both rules.
 
-Each `refuse` function returns the error of the first rule that is violated, or None. So `a or b` checks both rules.
+Old log entries must be replayed by the rules of their time. The two `_basic` functions hold the rules from before
+LEVEL_ISOLATION. Today's rules build on them, and also close the indirect ways to affect another user's queue: joining
+its task groups, naming it for a failure handler, or taking over its workers.
 """
 
 from collections.abc import Iterable
@@ -46,17 +47,17 @@ def _require_root_for_jobs(table: AuthTable, who: Identity, queue: str) -> KvErr
 # -- what a user may see -----------------------------------------------------------------------------
 
 
-def refuse_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
+def refuse_reading_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     """Return an error if the user may not see the queue. Otherwise return None."""
     return table.refuse_read(who, permission_key(queue)) or _require_root_for_jobs(table, who, queue)
 
 
-def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader) -> KvError | None:
+def refuse_reading_task(table: AuthTable, who: Identity, task: Task, store: EngineReader) -> KvError | None:
     """Return why the user may not see the task, or None.
 
     A message is checked against its own key, since the subscription's keys may have changed after it was created.
     """
-    if error := refuse_queue(table, who, task.queue):
+    if error := refuse_reading_queue(table, who, task.queue):
         return error
     if table.enabled and is_subscription(task.queue):
         return table.refuse_read(who, message_key(store, task))
@@ -66,12 +67,14 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 # -- what a user may change --------------------------------------------------------------------------
 
 
-def refuse_change(table: AuthTable, who: Identity, queue: str) -> KvError | None:
+def refuse_writing_queue(table: AuthTable, who: Identity, queue: str) -> KvError | None:
     """Return an error if the user may not add tasks to the queue, or change or signal its tasks."""
     return table.refuse_write(who, permission_key(queue)) or _require_root_for_jobs(table, who, queue)
 
 
-def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger) -> KvError | None:
+def refuse_command_basic(
+    table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows, ledger: Ledger
+) -> KvError | None:
     """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
@@ -83,7 +86,7 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
             return error
     if command.HasField("set_subscription"):
         return _refuse_subscribing(table, who, command.set_subscription.subscription, ledger)
-    return refuse_taking_tasks(table, _consumed_queues(command, ledger), who, ledger)
+    return refuse_taking_tasks_basic(table, who, _consumed_queues(command, ledger), ledger)
 
 
 def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscription, ledger: Ledger) -> KvError | None:
@@ -96,7 +99,7 @@ def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscript
     return table.refuse_read(who, stored.key, stored.range_end)
 
 
-def refuse_taking_tasks(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
+def refuse_taking_tasks_basic(table: AuthTable, who: Identity, queues: Iterable[str], ledger: Ledger) -> KvError | None:
     """Require read access to the queues and, for a consumer, to the subscribed keys."""
     for queue in dict.fromkeys(queues):
         if error := table.refuse_read(who, permission_key(queue)):
@@ -109,26 +112,26 @@ def refuse_taking_tasks(table: AuthTable, queues: Iterable[str], who: Identity, 
     return None
 
 
-def refuse_isolated(
-    table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger
+def refuse_command(
+    table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
-    """Like `refuse`, plus the rules that keep the users of one queue from affecting another queue."""
-    if error := refuse(table, command, who, rows, ledger):
+    """Check the basic rules, and those that keep the users of one queue from affecting another queue."""
+    if error := refuse_command_basic(table, who, command, rows, ledger):
         return error
 
-    if command.HasField("work") and _takes_over_worker(command.work, who, ledger):
+    if command.HasField("work") and _takes_over_worker(who, command.work, ledger):
         return PERMISSION_DENIED  # even root is refused: a worker has exactly one owner
     if table.is_root(who.user):
         return None
 
     return (
-        _refuse_affected_queues(table, command, who, rows)
-        or _refuse_affected_worker(table, command, who, ledger)
-        or refuse_taking_tasks_isolated(table, _consumed_queues(command, ledger), who, ledger)
+        _refuse_affecting_queues(table, who, command, rows)
+        or _refuse_affecting_worker(table, who, command, ledger)
+        or refuse_taking_tasks(table, who, _consumed_queues(command, ledger), ledger)
     )
 
 
-def _takes_over_worker(request: TaskWorkRequest, who: Identity, ledger: Ledger) -> bool:
+def _takes_over_worker(who: Identity, request: TaskWorkRequest, ledger: Ledger) -> bool:
     """Whether the request registers a worker that another user has registered before."""
     worker = ledger.workers.get(request.worker)
     # The other requests of a worker are a heartbeat and the closing of its stream.
@@ -138,32 +141,32 @@ def _takes_over_worker(request: TaskWorkRequest, who: Identity, ledger: Ledger) 
     return False
 
 
-def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows) -> KvError | None:
+def _refuse_affecting_queues(table: AuthTable, who: Identity, command: TaskCommand, rows: TaskRows) -> KvError | None:
     """Check the queues that the command changes, and those that it reaches through groups, handlers and children."""
     new_tasks = _new_tasks(command)
     for queue in dict.fromkeys([*_changed_queues(command, rows), *_final_task_queues(new_tasks, rows)]):
-        if error := refuse_change(table, who, queue):
+        if error := refuse_writing_queue(table, who, queue):
             return error
 
     future_tasks = [command.set_schedule.schedule.task] if command.HasField("set_schedule") else new_tasks
     for task in with_handlers(future_tasks):
         if task.HasField("on_failure") and task.on_failure.queue != task.queue:
-            if error := refuse_change(table, who, task.on_failure.queue):
+            if error := refuse_writing_queue(table, who, task.on_failure.queue):
                 return error
             # The failure handler receives the task's error, so the user must be allowed to read the task's queue.
-            if error := refuse_queue(table, who, task.queue):
+            if error := refuse_reading_queue(table, who, task.queue):
                 return error
 
     # A workflow run receives the results of the child tasks that it starts, so the user must be allowed to read them.
     starts_children = command.complete.checkpoint.entry.kind == JournalEntry.CHILD
     if starts_children:
         for task in command.complete.tasks:
-            if error := refuse_queue(table, who, task.queue):
+            if error := refuse_reading_queue(table, who, task.queue):
                 return error
     return None
 
 
-def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identity, ledger: Ledger) -> KvError | None:
+def _refuse_affecting_worker(table: AuthTable, who: Identity, command: TaskCommand, ledger: Ledger) -> KvError | None:
     if command.HasField("work"):
         return refuse_controlling_worker(table, who, command.work.worker, ledger)
     # With `is_leaving`, a failure also stops the assignments to its worker, from all of the worker's queues.
@@ -173,15 +176,13 @@ def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identit
     return None
 
 
-def refuse_taking_tasks_isolated(
-    table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger
-) -> KvError | None:
-    """Like `refuse_taking_tasks`, but a consumer also needs write access, since it takes other consumers' messages.
+def refuse_taking_tasks(table: AuthTable, who: Identity, queues: Iterable[str], ledger: Ledger) -> KvError | None:
+    """Require read access, and of a consumer also write access, since it takes other consumers' messages.
 
     With the setting `workers_need_write`, every worker needs write access.
     """
     distinct = list(dict.fromkeys(queues))
-    if error := refuse_taking_tasks(table, distinct, who, ledger):
+    if error := refuse_taking_tasks_basic(table, who, distinct, ledger):
         return error
     for queue in distinct:
         if error := _require_root_for_jobs(table, who, queue):
@@ -203,7 +204,7 @@ def refuse_controlling_worker(table: AuthTable, who: Identity, lease: int, ledge
     if worker.row.user != _NO_OWNER:
         return PERMISSION_DENIED
     # The worker has no owner, since it registered without authentication or at a lower feature level.
-    return refuse_taking_tasks_isolated(table, worker.all_queues, who, ledger)
+    return refuse_taking_tasks(table, who, worker.all_queues, ledger)
 
 
 # -- the queues that a command involves --------------------------------------------------------------

@@ -33,7 +33,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.admission.ids import qualify_taken_ids
-from kvstore.state.tasks.admission.permissions import refuse_taking_tasks, refuse_taking_tasks_isolated
+from kvstore.state.tasks.admission.permissions import refuse_taking_tasks, refuse_taking_tasks_basic
 from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.commands.losses import COUNT_MAX, end_lost_attempt
 from kvstore.state.tasks.commands.submission import check_replaced, duplicate_positions
@@ -217,9 +217,9 @@ def acknowledge(
             deliveries[attempt.token] = current
 
     if group.auth.table.enabled:
-        rule = refuse_taking_tasks_isolated if lifecycle.level >= LEVEL_ISOLATION else refuse_taking_tasks
+        rule = refuse_taking_tasks if lifecycle.level >= LEVEL_ISOLATION else refuse_taking_tasks_basic
         queues = [delivery.queue for delivery in deliveries.values()]
-        refused = rule(group.auth.table, queues, who, ledger)
+        refused = rule(group.auth.table, who, queues, ledger)
         if refused is not None:
             raise refused.fresh()
 

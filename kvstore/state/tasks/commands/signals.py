@@ -11,7 +11,7 @@ from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, Task
 from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import id_to_change
-from kvstore.state.tasks.admission.permissions import refuse_change
+from kvstore.state.tasks.admission.permissions import refuse_writing_queue
 from kvstore.state.tasks.admission.quotas import admit_tasks
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import has_finished, is_dead_letter, no_journal, queue_of
@@ -84,7 +84,7 @@ def _journal_to_signal(lifecycle: Lifecycle, group: WriteGroup, id_: str) -> Jou
     table = group.auth.table
     if table.enabled:
         # The applier has already checked that the user's identity is current.
-        error = refuse_change(table, Identity(group.user, table.revision), queue)
+        error = refuse_writing_queue(table, Identity(group.user, table.revision), queue)
         if error is not None:
             raise error.fresh()
 
