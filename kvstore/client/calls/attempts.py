@@ -288,7 +288,7 @@ class Call(Generic[Q, R]):
 
         # A slow response is not enough if the second attempt may reach the same member, if the call may take long
         # anyway, or if the limit on hedges is reached. Probes must then show that the member hangs.
-        needs_evidence = is_only_endpoint or not self.is_prompt or not slow.hedge_limit.allows_another
+        needs_evidence = is_only_endpoint or not self.is_prompt or not slow.hedge_limit.allows_another(self._timeout)
         if needs_evidence and not self._pool.hangs_at(slow, self.probe_seconds):
             return None
 
@@ -298,7 +298,7 @@ class Call(Generic[Q, R]):
         self._note_unanswered_attempt(slow)
         hedge = asyncio.create_task(self.run())
         if self.is_prompt:
-            slow.hedge_limit.add(hedge)
+            slow.hedge_limit.add(hedge, self.is_final_error)
         return hedge
 
     def is_final_error(self, error: BaseException) -> bool:
