@@ -79,7 +79,9 @@ def tls_files(
     if cert is None or key is None:
         return None
 
-    notes += [_plain_url_note(port, prefix) for port in ports if not is_secure(port.url)]
+    # The metrics port exists for probes and scrapers without a certificate, so it usually has no TLS.
+    plain_ports = [port for port in ports if not is_secure(port.url) and port.flag != "listen-metrics-urls"]
+    notes += [_plain_url_note(port, prefix) for port in plain_ports]
     verifies_peers = is_peer and ca is not None
     return TlsFiles(
         cert_file=cert,

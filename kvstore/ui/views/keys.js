@@ -116,7 +116,7 @@ function onSearchInside(event) {
 }
 
 function newKeyButton() {
-  if (!mayWriteUnder(opened.in)) return nothing;
+  if (!mayWriteUnder("")) return nothing; // the user may type a key of another folder
   return html`<button ?disabled=${Boolean(opened.at)} @click=${() => value.create(opened.in)}>New key</button>`;
 }
 

@@ -226,7 +226,7 @@ def test_separate_http_port_also_requires_a_client_certificate(
             with pytest.raises(OSError, match=r".*"):
                 get(f"{url}/health", own, who)
         assert "etcd_server_has_leader 1.0" in get(f"http://127.0.0.1:{metrics}/metrics", own)[1]
-        assert "does not use TLS, so --cert-file has no effect there" in cluster.members[0].log()
+        assert "does not use TLS" not in cluster.members[0].log()
 
         def serial() -> int:
             shown = ssl.get_server_certificate(("127.0.0.1", own_port))

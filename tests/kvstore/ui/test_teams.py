@@ -93,7 +93,7 @@ def check_buttons(browser: Browser, root: SyncClient) -> None:
     root.tasks.set_schedule("weekly", Task(queue="theirs.reports", name="theirs_report"), every=3600)
     for page, text, expected in [
         ("keys?in=ours/&key=ours/color", "green", ["New key", "Edit", "Delete"]),
-        ("keys?in=theirs/&key=theirs/color", "theirs/color", []),
+        ("keys?in=theirs/&key=theirs/color", "theirs/color", ["New key"]),
         (f"runs?id={qualified('ours.orders', 'order-7')}", "ours_order", ["Cancel run", "Send signal"]),
         ("runs?id=order-7", "theirs_order", []),
         ("schedules", "theirs_report", ["Delete"]),

@@ -21,7 +21,6 @@ OF_A_BUSY_MACHINE = (
     "no majority confirms the time",
     "worker was blocked",
     "cluster is unreachable",
-    "peer has been unreachable for a minute",
     "has no stream to .*: (UNAVAILABLE|no response)",
     "a call keeps failing",
     "the shipped log is stale",
