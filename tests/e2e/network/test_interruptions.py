@@ -9,7 +9,7 @@ import itertools
 import threading
 import traceback
 from concurrent.futures import Future
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -25,6 +25,7 @@ from tests.support.seed import tries_all
 from tests.support.waiting import until
 
 AT_ONCE = 30
+WORKERS_AT_ONCE = 6  # workers share this event loop, and one that needs two seconds to reconnect loses its tasks
 SAMPLED = 17  # one cell in so many; it has no factor in common with the table's sides
 CALL_SECONDS = 60.0
 VALUES = [b"0", b"1", b"2"]
@@ -375,7 +376,8 @@ async def test_no_interruption_loses_or_repeats_anything(tmp_path):
     async def check_next():
         for number, ((kind, make), moment, way) in cells:
             try:
-                await check(direct, target, number, kind, make, moment, way)
+                async with worker_slots if make is None else nullcontext():
+                    await check(direct, target, number, kind, make, moment, way)
             except Exception:
                 user = make.__name__ if make else "worker"
                 failures.append(f"{kind.__name__} of {user}, {way} at {moment}: {traceback.format_exc()}")
@@ -383,6 +385,7 @@ async def test_no_interruption_loses_or_repeats_anything(tmp_path):
     chosen = CELLS if tries_all() else CELLS[::SAMPLED]
     cells = iter(chosen)
     failures = []
+    worker_slots = asyncio.Semaphore(WORKERS_AT_ONCE)
     with Cluster(1, tmp_path) as cluster:
         async with Client(target := cluster.members[0].target, timeout=CALL_SECONDS) as direct:
             for number in range(3):
