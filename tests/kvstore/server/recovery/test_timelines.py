@@ -58,7 +58,7 @@ def test_restore_requires_a_timeline_choice_once_after_a_cluster_restarted_empty
     assert "has 0 timelines named none" in restore(tmp_path, folder, "--timeline=none").refusal()
     assert restore(tmp_path, folder, f"--timeline={empty[-12:]}").keys() == ["stray"]
 
-    ship(restore(tmp_path, folder, f"--timeline={old}").data_dir, folder, "d")
+    ship(restore(tmp_path, folder, f"--timeline={old}").data_dir, folder, "d", "d")
     assert restore(tmp_path, folder).keys() == list("abcd")
     listed = json.loads(kvctl("backup", "timelines", str(folder), "-w", "json")[1])
     assert [(one["parent"], one["keys"]) for one in listed] == [("", 3), ("", 1), (old, 4)]
