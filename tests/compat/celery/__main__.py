@@ -58,6 +58,7 @@ SUITE = Suite(
         "test_redis_backend.py::test_chord_*": INSPECTS_REDIS,
         "test_redis_backend.py::test_pubsub_*": INSPECTS_REDIS,
         "test_decode_responses_disables_compression": "tests a parameter of Redis's URL",
+        "test_mutable_errback_*_multiple_on_body_failure*": "a race: it waits for only the first of 42 errbacks",
         "test_replaced_task_nesting_level_0": "a race: it fails if the worker has the task before `delay` returns",
     },
 )
