@@ -2,21 +2,22 @@
 
 The source is a snapshot in etcd's format, a kvstore backup, a data directory or a shipped log. A shipped log has a
 timeline for each cluster that wrote to it: base backups, and the log entries that follow them.
+
+The server's modules are imported inside functions, so that the other commands start without them.
 """
 
 import os
-import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from kvstore.backup.complete import bucket
-from kvstore.backup.complete.catalog import read_catalog
-from kvstore.backup.complete.codec import BackupError, read_keys
-from kvstore.cli.progress import Progress
-from kvstore.cli.restore_source import SourceKind, check_unpacked, source_kind
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.codec import BackupError
+from kvstore.cli.restore_source import SourceKind, source_kind
 from kvstore.common.redaction import redact_urls
 from kvstore.common.times import last_nanosecond, parse_point
 from kvstore.settings.config import ServerConfig, resolve
@@ -24,7 +25,6 @@ from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import SettingsError
 
 if TYPE_CHECKING:
-    from kvstore.server.data.restore import Restored
     from kvstore.server.recovery.point_in_time import Target
 
 _FAILED = 1
@@ -105,65 +105,52 @@ def restore(
     [bold]kvstore restore --from backup.db --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
-    from kvstore.backup.complete.identity import note_source
-    from kvstore.member import logs
-    from kvstore.server.audit.record import record_offline
-    from kvstore.server.data.restore import RestoreError
+    from kvstore.cli.restore_report import print_caveats, print_summary
+    from kvstore.cli.restorer import Restorer
 
     if (bump_revision > 0) != mark_compacted:
         _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
+    config = _member_config(name, data_dir, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)
+    target = _parse_target(at, before_index)
+    restorer = Restorer(
+        config,
+        path,
+        target=target,
+        timeline=timeline,
+        key_file=key_file,
+        skip_hash_check=skip_hash_check,
+        bump_revision=bump_revision,
+    )
+
+    os.umask(0o077)  # only the owner may access the new files
+    _keep_log_off_stdout()
+
+    with _exit_on_failure(path):
+        kind = source_kind(path)
+        _check_target(path, kind, target, timeline)
+        if kind == "data directory":
+            _check_outside_source(config.data_dir, path)
+
+        restored, notes = restorer.restore(kind)
+        _record_restore(config.data_dir, path, restored.loaded.revision)
+
+    print_summary(restored, notes, config.data_dir)
+    print_caveats(restored, kind, skip_hash_check=skip_hash_check, bump_revision=bump_revision)
+
+
+def _member_config(name: str, data_dir: Path | None, cluster: str | None, token: str, peer_urls: str) -> ServerConfig:
+    """Return the configuration of a member that is started with these flags. An empty flag gets its default."""
     flags = {
         "name": name,
         "data-dir": str(data_dir or ""),
-        "initial-cluster": initial_cluster or "",
-        "initial-cluster-token": initial_cluster_token,
-        "initial-advertise-peer-urls": initial_advertise_peer_urls,
+        "initial-cluster": cluster or "",
+        "initial-cluster-token": token,
+        "initial-advertise-peer-urls": peer_urls,
     }
     try:
-        config = resolve({flag: text for flag, text in flags.items() if text}, environment={})
+        return resolve({flag: text for flag, text in flags.items() if text}, environment={})
     except SettingsError as error:
         _fail(str(error), _USAGE_ERROR)
-    target = _parse_target(at, before_index)
-    os.umask(0o077)  # only the owner may access the new files
-    # Replaying log entries may emit log messages, which structlog would print to stdout by default.
-    logs.leave_to_program()
-    try:
-        kind = source_kind(path)
-        _check_target(path, kind, target, timeline)
-        if kind == "snapshot":
-            restored = _from_snapshot(config, path, skip_hash_check, bump_revision)
-            notes: list[str] = []
-        else:
-            restored, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
-        if folder := bucket.Bucket(path).folder:
-            # The source is on a local disk. Record in the new data directory that this backup folder is already in use.
-            note_source(folder.absolute(), config.data_dir)
-        record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": restored.loaded.revision})
-    except OSError as error:
-        _fail(f"{path}: {error.strerror or error}", _FAILED)
-    except (BackupError, RestoreError) as error:
-        _fail(str(error), _FAILED)
-
-    _report(config, restored, notes)
-    _report_caveats(restored, kind, skip_hash_check, bump_revision)
-
-
-def _report_caveats(restored: "Restored", kind: SourceKind, skip_hash_check: bool, bump_revision: int) -> None:
-    """Print what the source lacked, and what the operator must do before clients connect."""
-    from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT
-
-    if kind == "snapshot":
-        typer.echo("kvstore: a snapshot's changes have no time, so their age counts from the next change", err=True)
-    if restored.loaded.lacks_policy:
-        effect = "so deleted and overwritten values outlast a compaction; set one with `kvctl history retention`"
-        typer.echo(f"kvstore: the snapshot has no retention policy, {effect}", err=True)
-    if kind == "snapshot" and skip_hash_check:
-        typer.echo("kvstore: warning: a copy of member/snap/db lacks the writes that only etcd's log has", err=True)
-    if restored.repeats_tokens:
-        typer.echo(f"kvstore: warning: {TOKENS_REPEAT}", err=True)
-    if not bump_revision:
-        advice = "restart all clients, or restore with --bump-revision 1000000000 --mark-compacted"
-        typer.echo(f"kvstore: warning: {REPEATS.format(revision=restored.loaded.revision)}; {advice}", err=True)
 
 
 def _parse_target(at: str | None, before_index: int | None) -> "Target":
@@ -198,84 +185,42 @@ def _check_target(path: str, kind: SourceKind, target: "Target", timeline: str) 
         _fail(f"--before-index needs a shipped log or a data directory, but {path} is a {kind}", _USAGE_ERROR)
 
 
-def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump: int) -> "Restored":
-    if "://" not in path:
-        return _from_snapshot_file(config, Path(path), path, skip_hash_check, bump)
-    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-        file = Path(folder) / "snapshot.db"
-        bucket.download(path, file)
-        return _from_snapshot_file(config, file, path, skip_hash_check, bump)
-
-
-def _from_snapshot_file(
-    config: ServerConfig, file: Path, shown_name: str, skip_hash_check: bool, bump: int
-) -> "Restored":
-    from kvstore.server.data import restore as restoring
-
-    check_unpacked(file, shown_name)
-    total_bytes = restoring.work_bytes(file, skip_hash_check=skip_hash_check)
-    with Progress("restore", total_bytes, in_bytes=True) as progress:
-        return restoring.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance)
-
-
-def _from_store(
-    config: ServerConfig, path: str, kind: SourceKind, target: "Target", timeline: str, key_file: Path | None, bump: int
-) -> "tuple[Restored, list[str]]":
-    """Restore from a data directory, a backup or a shipped log. Return the result, and notes for the operator."""
-    from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
-    from kvstore.server.recovery.point_in_time import log_source
-    from kvstore.server.recovery.rescue import directory_source
-
-    folder = bucket.Bucket(path).folder or Path()  # used only for a data directory, which is always local
-    if kind == "data directory" and config.data_dir.resolve().is_relative_to(folder.resolve()):
+def _check_outside_source(data_dir: Path, path: str) -> None:
+    """Exit with a usage error if the new data directory would be inside the source."""
+    folder = Bucket(path).folder
+    if folder is not None and data_dir.resolve().is_relative_to(folder.resolve()):
         _fail(f"{path} is never changed; give a --data-dir outside of it", _USAGE_ERROR)
-    with Progress("restore", total=None, in_bytes=True) as progress:
-        meter = Meter(progress.begin, progress.advance)
-        if kind == "data directory":
-            return restore_from(config, directory_source(folder, meter, target.before_index), bump)
-        encryption_keys = read_keys(key_file)
-        if kind == "backup":
-            return restore_from(config, backup_source(path, encryption_keys, meter), bump)
-        catalog = read_catalog(path)
-        chosen = catalog.choose(timeline, target.time)
-        source = log_source(catalog, chosen, target, encryption_keys, meter)
-        restored, notes = restore_from(config, source, bump, catalog.ends())
-
-    other_timelines = [other for other in catalog.timelines if other is not chosen]
-    other_revision = max((base.revision for other in other_timelines for base in other.bases), default=0)
-    if warning := _small_bump_warning(bump, restored.loaded.revision, other_revision):
-        notes.insert(0, warning)
-    return restored, notes
 
 
-def _small_bump_warning(bump: int, bumped_revision: int, other_revision: int) -> str | None:
-    """Return a warning if the new cluster may reuse revisions that clients have seen on another timeline.
+def _record_restore(data_dir: Path, path: str, revision: int) -> None:
+    """Record in the new data directory, and in its audit log, where the data came from."""
+    from kvstore.backup.complete.identity import note_source
+    from kvstore.server.audit.record import record_offline
 
-    For example, an earlier restore with the same --bump-revision has started a cluster at about the same revision.
-    `other_revision` is the highest revision in the base backups of the other timelines. Their clusters kept writing
-    after those backups, so the new cluster must be ahead by a margin.
-    """
-    from kvstore.server.recovery.point_in_time import WARNING
-
-    margin = bump // 2
-    if bump == 0 or bumped_revision >= other_revision + margin:
-        return None
-    advice = f"give --bump-revision {other_revision + bump}"
-    return f"{WARNING}another timeline has passed revision {other_revision}; {advice}"
+    folder = Bucket(path).folder  # None for an object store
+    if folder is not None:
+        # If the member later finds this backup folder empty, it must suspect an unmounted share, not start afresh.
+        note_source(folder.absolute(), data_dir)
+    record_offline(data_dir, "Restore", {"from": redact_urls(path), "revision": revision})
 
 
-def _report(config: ServerConfig, restored: "Restored", notes: list[str]) -> None:
-    from kvstore.server.recovery.point_in_time import WARNING
+def _keep_log_off_stdout() -> None:
+    """Route what the replayed entries log through `logging`. By default, structlog would print it to stdout."""
+    from kvstore.member import logs
 
-    loaded = restored.loaded
-    keys = f"more than {loaded.keys}" if loaded.has_more_keys else loaded.keys
-    typer.echo(
-        f"restored {keys} keys and {loaded.leases} leases at revision {loaded.revision} "
-        f"(compacted: {loaded.compact_revision}) to {config.data_dir}"
-    )
-    typer.echo(f"member {restored.member_id:x} of cluster {restored.cluster_id:x}: start it with the same options")
-    for note in (*notes, *restored.notes):
-        typer.echo(note, err=note.startswith(WARNING))
+    logs.leave_to_program()
+
+
+@contextmanager
+def _exit_on_failure(path: str) -> Iterator[None]:
+    from kvstore.server.data.restore import RestoreError
+
+    try:
+        yield
+    except OSError as error:
+        _fail(f"{path}: {error.strerror or error}", _FAILED)
+    except (BackupError, RestoreError) as error:
+        _fail(str(error), _FAILED)
 
 
 def _fail(text: str, code: int) -> NoReturn:

@@ -91,7 +91,7 @@ def worker(
     After the signal the worker accepts no new tasks, and exits when the running tasks have finished. A second signal
     makes it exit immediately, and other workers take over its tasks.
     """
-    from kvstore.cli import worker_log, worker_process, worker_tasks
+    from kvstore.cli import worker_log, worker_log_fast, worker_process, worker_tasks
     from kvstore.tasks import Worker
     from kvstore.tasks.processes.loading import import_app
     from kvstore.tasks.worker.reload import Sources
@@ -100,7 +100,8 @@ def worker(
         raise typer.BadParameter("--reload and --until-empty cannot be combined")
     module, _, variable = app.partition(":")
     set_up_log = partial(worker_log.set_up, log_level, module.partition(".")[0])
-    log_configuration = set_up_log()
+    set_up_log()
+    log_configuration = worker_log_fast.current_configuration()
     # Keep a task function that cancels `asyncio.all_tasks()` from cancelling the worker itself.
     worker_tasks.isolate()
     # The threshold is set before the app is imported, so that the app can override it.
@@ -112,9 +113,9 @@ def worker(
     else:
         sources = None
         application = find_app(app)
-    worker_log.enable()
+    worker_log.reenable_loggers()
     # The app's hooks may disable kvstore's loggers, so enable the loggers once more after the hooks have run.
-    application.around_worker(worker_log.enable)
+    application.around_worker(worker_log.reenable_loggers)
     if endpoints:
         application.endpoints = endpoints
 
@@ -129,7 +130,7 @@ def worker(
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,
         entry_point=partial(import_app, module, variable or "app"),
-        task_logger=worker_log.fast_logger(log_configuration),
+        task_logger=worker_log_fast.fast_logger(log_configuration),
         until_empty=until_empty,
         sync_schedules=sync_schedules,
         metrics_address=metrics_address,

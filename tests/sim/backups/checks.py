@@ -14,7 +14,7 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.codec import BackupError, read_keys
 from kvstore.backup.complete.verify import Verifier
-from kvstore.cli.restore import _from_store
+from kvstore.cli.restorer import Restorer
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import RestoreError
@@ -237,7 +237,7 @@ class Checker:
         """
         self.restores += 1
         kind = "backup" if source.endswith(".db") else "shipped log"
-        _, notes = _from_store(config, source, kind, target, timeline, self.key_file, 0)
+        _, notes = Restorer(config, source, target, timeline, self.key_file).restore(kind)
         with closing(MvccStore.open(StateFolders(config.data_dir).find())) as store:
             return replace(State.of(store), is_warned=any(note.startswith(WARNING) for note in notes)), notes[-1]
 
