@@ -16,7 +16,6 @@ from kvstore.backup.complete.drivers import BucketError, Transient
 from kvstore.cli.progress import Progress
 from kvstore.client.errors import Unimplemented
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.commands.destination import verify_destination
 from kvstore.kvctl.failures import Failure, reported, usage
 from kvstore.kvctl.formats import escaped, joined, say, size, write_table
 from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
@@ -144,7 +143,9 @@ async def backup_verify(
     with reported(file):
         keys = read_keys(key_file)
         if _is_folder(file):
-            verify_destination(session, file, keys, is_deep=deep, deletes=delete_corrupt)
+            from kvstore.kvctl.commands.verify_destination import verify_destination
+
+            verify_destination(session, file, keys, is_deep=deep, delete_corrupt=delete_corrupt)
             return
         if delete_corrupt:
             raise usage("--delete-corrupt needs a destination, not one file")

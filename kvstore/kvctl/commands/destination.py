@@ -1,4 +1,4 @@
-"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines, init and verification.
+"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, init and timelines.
 
 Members ship their log to such a destination, for point-in-time recovery. A timeline is the shipped history of one
 cluster: base backups, and the log that follows them. The catalog lists a destination's timelines.
@@ -8,6 +8,7 @@ import math
 import stat
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -15,14 +16,13 @@ import typer
 from kvstore.client.types import Peer, Shipping
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.failures import Failure, reported
-from kvstore.kvctl.formats import escaped, say, write, write_json
+from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import NoFields, Session
 
 if TYPE_CHECKING:
     from kvstore.backup.complete.catalog import Catalog, Summary
 
 STATUS_TITLES: Final = ("MEMBER", "ROLE", "STATUS")
-PROBLEMS_SHOWN: Final = 20
 
 
 async def backup_status(session: NoFields) -> None:
@@ -99,12 +99,16 @@ async def backup_init(
         if path is None or path.is_file():
             raise Failure(f"{escaped(folder)} is not a directory")
         initialize(path)
-        status = path.stat()
-        others_may_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-        is_owned_by_root = status.st_uid == 0
-        if is_owned_by_root and not others_may_write:
+        if _only_root_can_write(path):
             say(f"Warning: only root can write to {escaped(str(path))}; if the members run as another user, chown it")
     session.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
+
+
+def _only_root_can_write(path: Path) -> bool:
+    status = path.stat()
+    others_may_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    is_owned_by_root = status.st_uid == 0
+    return is_owned_by_root and not others_may_write
 
 
 async def backup_timelines(
@@ -127,7 +131,7 @@ async def backup_timelines(
         raise Failure(f"{escaped(catalog.location)} has no shipped log")
     rows = [timeline.columns() for timeline in catalog.timelines]
     _show_rows(session, list(map(_timeline_json, catalog.timelines)), TITLES, rows)
-    if advice := _ambiguity_warning(catalog):
+    if advice := ambiguity_warning(catalog):
         say(f"Warning: {advice}")
 
 
@@ -145,70 +149,12 @@ def _timeline_json(timeline: "Summary") -> dict[str, Any]:
     }
 
 
-def _ambiguity_warning(catalog: "Catalog") -> str:
-    """Return a warning if a restore could not choose a timeline by itself, or else ""."""
+def ambiguity_warning(catalog: "Catalog") -> str | None:
+    """Return a warning if a restore could not choose a timeline by itself."""
     problem = catalog.choice_needed()
     if not problem:
-        return ""
+        return None
     return f"{escaped(problem)}; a restore needs --timeline, and cannot be unattended"
-
-
-def verify_destination(
-    session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool, deletes: bool
-) -> None:
-    """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure.
-
-    `keys` are the encryption keys. `is_deep` and `deletes` are the options --deep and --delete-corrupt.
-    """
-    from kvstore.backup.complete.archive import list_backups
-    from kvstore.backup.complete.bucket import Bucket
-    from kvstore.backup.complete.catalog import read_catalog
-    from kvstore.backup.complete.drivers import BucketError
-    from kvstore.backup.complete.verify import Verifier
-    from kvstore.cli.progress import Progress
-
-    bucket = Bucket(destination)
-    catalog = read_catalog(destination)
-    files = list_backups(bucket)
-    is_one_timeline = bool(catalog.named)  # the user gave the folder of a single timeline
-    timelines = [catalog.choose()] if is_one_timeline else catalog.timelines
-    if not files and not timelines:
-        raise Failure(f"{escaped(bucket.location)} has no backups and no shipped log")
-
-    total_bytes = sum(file.size for file in files) + sum(timeline.size for timeline in timelines)
-    with Progress("verify", total_bytes, in_bytes=True) as bar:
-        verifier = Verifier(keys, is_deep=is_deep, on_progress=bar.advance)
-        for file in files:
-            verifier.backup_file(bucket, file)
-        # Verifying a timeline returns the spans of time that can be restored from it.
-        spans = [(timeline.name, span) for timeline in timelines for span in verifier.timeline(catalog, timeline)]
-
-    findings = verifier.findings
-    try:
-        verifier.publish(catalog, deletes=deletes)  # marks the corrupt files for the members, or deletes them
-    except BucketError as error:
-        findings.warnings.append(f"the members were not told the result; repeat this with write permission: {error}")
-    if advice := _ambiguity_warning(catalog):
-        findings.warnings.append(advice)
-
-    if session.is_json:
-        restorable = [{"timeline": name, "from_ns": span.base.time, "to_ns": span.end.time} for name, span in spans]
-        write_json({"destination": bucket.location, "restorable": restorable, **asdict(findings)})
-    else:
-        for name, span in spans:
-            write(f"{escaped(name)}: restorable from {shown_ns(span.base.time)} to {shown_ns(span.end.time)}")
-        write(f"Verified {findings.files} files in {escaped(bucket.location)}")
-        for warning in findings.warnings:
-            say(f"Warning: {escaped(warning)}")
-        for problem in findings.problems[:PROBLEMS_SHOWN]:
-            say(escaped(problem))
-
-    if findings.problems:
-        raise Failure(
-            f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all. "
-            "Running members take a new base backup if one is needed, and --delete-corrupt then removes corrupt files. "
-            "If a timeline's cluster is gone, restore it first, or delete the timeline's folder"
-        )
 
 
 def _show_rows(session: Session, document: Any, titles: Sequence[str], rows: Iterable[list[str]]) -> None:

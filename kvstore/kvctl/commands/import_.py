@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -90,36 +91,60 @@ async def import_(
     retry_seconds = seconds(retry_for, "--retry-for")
     if str(source) != "-" and not source.exists():
         raise Failure(f"{source}: no such file or directory; check the path")
-    raw_prefix = os.fsencode(prefix)
-    left_out = LeftOut()
-    options = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty, document)
-    records = Source(source, raw_prefix, options, max_request_bytes, skip_invalid, left_out)
 
-    with records.checked() as (items, total):
+    raw_prefix = os.fsencode(prefix)
+    left_out = LeftOut()  # collects the files and lines that are skipped
+    read_options = Reading(
+        format=format_,
+        encoding=encoding,
+        separator=separator,
+        key_column=key_column,
+        value_column=value_column,
+        base64=base64,
+        leased=leased,
+        allow_empty=allow_empty,
+        document=document,
+    )
+    reader = Source(
+        path=source,
+        prefix=raw_prefix,
+        options=read_options,
+        request_bytes_max=max_request_bytes,
+        skip_invalid=skip_invalid,
+        left_out=left_out,
+    )
+
+    with reader.checked() as (items, total):
         if dry_run:
-            # For a file, `checked` has detected the format. Only a directory has no format.
-            _preview(session, items, options.format or "directory")
+            _preview(session, items, reader.format_name)
         else:
-            open_journal = Journal(journal or default_path(source, raw_prefix))
-            finished = False
-            try:
-                with (acked or Path(os.devnull)).open("wb") as acked_file:
-                    importer = Import(session.client, open_journal, acked_file, left_out, retry_seconds)
-                    await _put(importer, raw_prefix, resume, items, total, concurrency)
-                finished = True
-            finally:
-                open_journal.close(finished)  # an unfinished import keeps its journal, so that it can resume
-            counts = {"acknowledged": importer.acknowledged, "resumed": importer.resumed, "left_out": left_out.reasons}
-            session.show(counts, importer.summary())
+            journal_path = journal or default_path(source, raw_prefix)
+            with _open_import(session, journal_path, acked, left_out=left_out, retry_seconds=retry_seconds) as importer:
+                await _run_import(importer, items, total, prefix=raw_prefix, resume=resume, concurrency=concurrency)
+            _show_result(session, importer)
+
     if left_out.reasons:
         raise Failure(f"{len(left_out.reasons)} files or lines were skipped, see above", ExitCode.PARTIAL)
 
 
-async def _put(
-    importer: Import, prefix: bytes, resume: bool, items: Iterator[Item], total: int, concurrency: int
+@contextmanager
+def _open_import(
+    session: Session, journal_path: Path, acked_path: Path | None, *, left_out: LeftOut, retry_seconds: float
+) -> Iterator[Import]:
+    """Yield an import with its two files open. If the block fails, the journal remains, so that a rerun can resume."""
+    if acked_path is None:
+        acked_path = Path(os.devnull)  # without --acked, the log of acknowledged puts is discarded
+    with Journal(journal_path) as journal, acked_path.open("wb") as acked_file:
+        yield Import(session.client, journal, acked_file=acked_file, left_out=left_out, retry_seconds=retry_seconds)
+
+
+async def _run_import(
+    importer: Import, items: Iterator[Item], total: int, *, prefix: bytes, resume: bool, concurrency: int
 ) -> None:
+    """Put all items. If a request fails, raise a Failure that says how far the import got."""
     try:
         await importer.prepare(prefix, resume)
+        # The concurrent puts fail with an ExceptionGroup. `ungrouped` raises its first error instead.
         with Progress("import", total) as progress, ungrouped():
             await importer.put_all(items, concurrency, progress)
     except errors.ClientError as error:
@@ -129,8 +154,14 @@ async def _put(
         ) from None
 
 
+def _show_result(session: Session, importer: Import) -> None:
+    counts = {"acknowledged": importer.acknowledged, "resumed": importer.resumed, "left_out": importer.left_out.reasons}
+    session.show(counts, importer.summary())
+
+
 def _preview(session: Session, items: Iterator[Item], format_name: str) -> None:
-    count = total_bytes = 0
+    count = 0
+    total_bytes = 0
     for item in items:
         count += 1
         total_bytes += item.size

@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, Final
 
-from kvstore.kvctl.importing.entries import fields_of, is_entry
+from kvstore.kvctl.importing.entry_fields import fields_of, is_entry
 from kvstore.kvctl.importing.env import ASSIGNMENT
 from kvstore.kvctl.importing.records import Format, Reading, Unreadable
 from kvstore.kvctl.importing.table import find_layout

@@ -13,7 +13,8 @@ for each invalid one.
 import json
 from collections.abc import Iterable
 
-from kvstore.kvctl.importing.entries import Fields, fields_of, is_entry, is_set, read_entry
+from kvstore.kvctl.importing.entries import read_entry
+from kvstore.kvctl.importing.entry_fields import Fields, fields_of, is_entry, is_set
 from kvstore.kvctl.importing.records import Format, Problem, Reading, Records
 from kvstore.kvctl.importing.trees import Node, parse_json
 

@@ -12,7 +12,7 @@ import json
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, Self
 
 from kvstore.kvctl.failures import Failure
 
@@ -36,7 +36,7 @@ class Journal:
     def __init__(self, path: Path) -> None:
         self.path = path
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._file: IO[bytes] = open(path, "a+b")  # noqa: SIM115 - closed by close()
+        self._file: IO[bytes] = open(path, "a+b")  # noqa: SIM115 - closed by __exit__
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -73,8 +73,11 @@ class Journal:
         self._file.write(json.dumps(record).encode() + b"\n")
         self._file.flush()
 
-    def close(self, finished: bool) -> None:
-        if finished:
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:  # the import is complete, so there is nothing to resume
             self.path.unlink(missing_ok=True)
         self._file.close()
 

@@ -36,6 +36,11 @@ class Source:
     skip_invalid: bool | None  # None skips invalid items only in a directory or in JSON Lines
     left_out: LeftOut
 
+    @property
+    def format_name(self) -> str:
+        """The file's format, once `checked` has detected it, or "directory"."""
+        return self.options.format or "directory"
+
     @contextmanager
     def checked(self) -> Iterator[tuple[Iterator[Item], int]]:
         """Yield the items and their number. Raises Failure if the source is refused."""

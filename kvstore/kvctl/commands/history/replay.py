@@ -4,7 +4,7 @@ import hashlib
 import tempfile
 import warnings
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
@@ -21,6 +21,22 @@ if TYPE_CHECKING:
 
 _WINDOW_REVISIONS: Final = 20_000  # revisions per digest request
 _EMPTY_DIGEST: Final = hashlib.sha256().digest()  # the digest of revisions without any change
+
+
+class _Window(NamedTuple):
+    """The revisions from `first` to `last`, with each member's digest of their changes."""
+
+    first: int
+    last: int
+    digests: list[bytes]
+
+    @property
+    def members_differ(self) -> bool:
+        return len(set(self.digests)) > 1
+
+    @property
+    def is_empty(self) -> bool:
+        return set(self.digests) == {_EMPTY_DIGEST}
 
 
 async def history_replay(
@@ -70,29 +86,40 @@ async def history_verify(
     kvctl history verify --cluster
     """
     state = await session.client.state_at(**at_arguments(at))
-    store_digest = Digest()
-    async for kv in state:
-        store_digest.add(row_of(kv))
-    with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
-        await replica.rebuild(session.client, state.revision)
-        if str(replica.digest()) != str(store_digest):
-            key = await _first_differing_key(await session.client.state_at(revision=state.revision), replica)
-            raise Failure(f"replaying the changes does not reproduce revision {state.revision}: {quote(key)} differs")
+    store_digest = await _hash_keys(state)
+    change_count = await _check_replay(session, state.revision, store_digest)
+
     document = {
         "revision": state.revision,
-        "changes": replica.change_count,
+        "changes": change_count,
         "keys": store_digest.count,
         "sha256": str(store_digest),
     }
     point_text = revision_text(state.revision, state.time_ns)
-    lines = [
-        f"{replica.change_count} changes make the same {store_digest.count} keys as the store has, at {point_text}"
-    ]
+    lines = [f"{change_count} changes make the same {store_digest.count} keys as the store has, at {point_text}"]
     if cluster:
         member_count = await _compare_members(session, state.revision)
         document["members"] = member_count
         lines.append(f"all {member_count} members have the same changes")
     session.show(document, *lines, f"sha256 {store_digest}")
+
+
+async def _hash_keys(state: "PastKeys") -> Digest:
+    digest = Digest()
+    async for kv in state:
+        digest.add(row_of(kv))
+    return digest
+
+
+async def _check_replay(session: Session, revision: int, store_digest: Digest) -> int:
+    """Replay the changes up to `revision`, and return their number. Raises Failure if the keys differ."""
+    with tempfile.TemporaryDirectory() as folder, new_replica(Path(folder) / "keys.sqlite") as replica:
+        await replica.rebuild(session.client, revision)
+        if str(replica.digest()) != str(store_digest):
+            state = await session.client.state_at(revision=revision)
+            key = await _first_differing_key(state, replica)
+            raise Failure(f"replaying the changes does not reproduce revision {revision}: {quote(key)} differs")
+    return replica.change_count
 
 
 async def _first_differing_key(state: "PastKeys", replica: Replica) -> bytes:
@@ -115,27 +142,30 @@ async def _compare_members(session: Session, last_revision: int) -> int:
     """
     urls = await targets(session, cluster=True)
     retention = await session.client.history_retention()
-    all_keys_retained_from = retention.whole_revision
-    window_start = retention.first_revision
-    window_size = _WINDOW_REVISIONS
-    while window_start <= last_revision:
-        window_end = min(window_start + window_size - 1, last_revision)
-        if window_size > _WINDOW_REVISIONS:
-            # An enlarged window could reach far beyond the skipped revisions, and cover too many changes for one
-            # request. So it ends at most one normal window after the next change.
-            next_revision = await _next_changed_revision(session, max(window_start, all_keys_retained_from))
-            if next_revision is not None:
-                window_end = min(window_end, next_revision + _WINDOW_REVISIONS)
+    first = retention.first_revision
+    size = _WINDOW_REVISIONS
+    while first <= last_revision:
+        last = min(first + size - 1, last_revision)
+        if size > _WINDOW_REVISIONS:
+            last = await _trim_enlarged_window(session, first, last, all_keys_retained_from=retention.whole_revision)
+        window = await _read_window(session, urls, first, last)
 
-        digests = await _digests(session, urls, window_start, window_end)
-        if _differ(digests):
-            # `_bisect` raises Failure, unless the difference has disappeared in the meantime.
-            window_end = await _bisect(session, urls, window_start, window_end, digests)
+        narrowed = await _narrow_to_first_difference(session, urls, window)
+        if narrowed.members_differ:
+            raise _difference_failure(urls, narrowed)
 
-        was_empty = set(digests) == {_EMPTY_DIGEST}
-        window_size = 2 * window_size if was_empty else _WINDOW_REVISIONS
-        window_start = window_end + 1
+        first = narrowed.last + 1
+        size = 2 * size if window.is_empty else _WINDOW_REVISIONS
     return len(urls)
+
+
+async def _trim_enlarged_window(session: Session, first: int, last: int, *, all_keys_retained_from: int) -> int:
+    """Return where the window must end so that it has no more changes than one request can hash."""
+    search_from = max(first, all_keys_retained_from)  # a query for all keys cannot start where some are pruned
+    next_revision = await _next_changed_revision(session, search_from)
+    if next_revision is None:
+        return last
+    return min(last, next_revision + _WINDOW_REVISIONS)
 
 
 async def _next_changed_revision(session: Session, start: int) -> int | None:
@@ -145,28 +175,28 @@ async def _next_changed_revision(session: Session, start: int) -> int | None:
     return changes[0].revision if changes else None
 
 
-def _differ(digests: list[bytes]) -> bool:
-    return len(set(digests)) > 1
+async def _narrow_to_first_difference(session: Session, urls: tuple[str, ...], window: _Window) -> _Window:
+    """Halve the window until it has a single revision, or until the members agree on it.
 
-
-async def _bisect(session: Session, urls: tuple[str, ...], first: int, last: int, digests: list[bytes]) -> int:
-    """Raise Failure with the first revision in which the members differ.
-
-    If the difference disappears in the meantime, return the revision up to which they agree.
+    They can agree on both halves of a window that differed, if pruning or an erasure had not yet reached all of them.
     """
-    while _differ(digests) and first < last:
-        middle = (first + last) // 2
-        digests = await _digests(session, urls, first, middle)
-        if _differ(digests):
-            last = middle
+    while window.members_differ and window.first < window.last:
+        middle = (window.first + window.last) // 2
+        first_half = await _read_window(session, urls, window.first, middle)
+        if first_half.members_differ:
+            window = first_half
         else:
-            first = middle + 1
-            digests = await _digests(session, urls, first, last)
+            window = await _read_window(session, urls, middle + 1, window.last)
+    return window
 
-    if _differ(digests):
-        members = ", ".join(f"{url} {digest.hex()[:8]}" for url, digest in zip(urls, digests, strict=True))
-        raise Failure(f"the members have different changes in revision {first}: {members}")
-    return last
+
+def _difference_failure(urls: tuple[str, ...], window: _Window) -> Failure:
+    members = ", ".join(f"{url} {digest.hex()[:8]}" for url, digest in zip(urls, window.digests, strict=True))
+    return Failure(f"the members have different changes in revision {window.first}: {members}")
+
+
+async def _read_window(session: Session, urls: tuple[str, ...], first: int, last: int) -> _Window:
+    return _Window(first, last, await _digests(session, urls, first, last))
 
 
 async def _digests(session: Session, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:

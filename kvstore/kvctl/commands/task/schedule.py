@@ -1,6 +1,6 @@
-"""`kvctl task schedule`."""
+"""`kvctl task schedule`: manage the schedules that submit a task by a cron expression or at a fixed interval."""
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
@@ -17,6 +17,35 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import ScheduleInfo
 
 SCHEDULE_TITLES: Final = ("SCHEDULE", "WHEN", "TASK", "QUEUE", "NEXT", "LAST", "SKIPPED")
+_CONFLICT: Final = "task schedule: give only one of --pause, --resume and --delete, and no task with --delete"
+
+
+class _Definition(NamedTuple):
+    """What a schedule runs and when, as given on the command line. An omitted option is empty or false."""
+
+    task: str
+    arguments: list[str]
+    is_workflow: bool
+    cron: str
+    every: str
+    time_zone: str
+    may_overlap: bool
+
+    @property
+    def has_options(self) -> bool:
+        return any((self.cron, self.every, self.time_zone, self.may_overlap, self.is_workflow))
+
+
+class _Actions(NamedTuple):
+    """The flags --pause, --resume and --delete."""
+
+    pause: bool
+    resume: bool
+    delete: bool
+
+    @property
+    def changes_pause(self) -> bool:
+        return self.pause or self.resume
 
 
 async def task_schedule(
@@ -66,41 +95,63 @@ async def task_schedule(
 
     kvctl task schedule nightly --delete
     """
-    actions = [paused, resume, delete]
-    has_task_options = any((cron, every, time_zone, overlap, workflow))
-    if queue and not any(actions):  # with an action, --queue only selects the schedule
-        has_task_options = True
-    if has_task_options and not task:
-        raise usage("task schedule: name the task to schedule")
-    if actions.count(True) > 1 or (delete and task):
-        raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
-    if any(actions) and not name:
-        raise usage("task schedule: name the schedule")
+    actions = _Actions(pause=paused, resume=resume, delete=delete)
+    definition = _Definition(
+        task=task,
+        arguments=arguments or [],
+        is_workflow=workflow,
+        cron=cron,
+        every=every,
+        time_zone=time_zone,
+        may_overlap=overlap,
+    )
+    _check_usage(name, queue, definition, actions)
 
-    changes_pause = paused or resume
-    client = session.client
     if delete:
-        await client.tasks.delete_schedule(name, queue=queue)
+        await session.client.tasks.delete_schedule(name, queue=queue)
         return
     if task:
-        from kvstore.tasks.function import make_task
-
-        positional, named = parse_arguments("task schedule", arguments or [])
-        template = make_task(task, positional, named, {"queue": queue})
-        template.is_workflow = workflow
-        await client.tasks.set_schedule(
-            name,
-            template,
-            cron=cron,
-            every=seconds(every, "--every") if every else 0,
-            time_zone=time_zone,
-            # Without --pause or --resume, pass None. The client then warns if it resumes a paused schedule.
-            paused=paused if changes_pause else None,
-            may_overlap=overlap,
-        )
-    elif changes_pause:
-        await client.tasks.pause_schedule(name, paused, queue=queue)
+        await _set_schedule(session, name, queue, definition, actions)
+    elif actions.changes_pause:
+        await session.client.tasks.pause_schedule(name, paused, queue=queue)
     await _print_schedules(session, name)
+
+
+def _check_usage(name: str, queue: str, definition: _Definition, actions: _Actions) -> None:
+    has_action = actions.changes_pause or actions.delete
+    sets_queue = bool(queue) and not has_action  # with an action, --queue only selects the schedule
+    needs_task = definition.has_options or sets_queue
+    if needs_task and not definition.task:
+        raise usage("task schedule: name the task to schedule")
+
+    if actions.pause and actions.resume:
+        raise usage(_CONFLICT)
+    if actions.delete and actions.changes_pause:
+        raise usage(_CONFLICT)
+    if actions.delete and definition.task:
+        raise usage(_CONFLICT)
+
+    if has_action and not name:
+        raise usage("task schedule: name the schedule")
+
+
+async def _set_schedule(session: Session, name: str, queue: str, definition: _Definition, actions: _Actions) -> None:
+    from kvstore.tasks.function import make_task
+
+    client = session.client
+    positional, named = parse_arguments("task schedule", definition.arguments)
+    template = make_task(definition.task, positional, named, {"queue": queue})
+    template.is_workflow = definition.is_workflow
+    await client.tasks.set_schedule(
+        name,
+        template,
+        cron=definition.cron,
+        every=seconds(definition.every, "--every") if definition.every else 0,
+        time_zone=definition.time_zone,
+        # Without --pause or --resume, pass None. The client then warns if it resumes a paused schedule.
+        paused=actions.pause if actions.changes_pause else None,
+        may_overlap=definition.may_overlap,
+    )
 
 
 async def _print_schedules(session: Session, name: str) -> None:

@@ -25,6 +25,8 @@ MODULES = (
             "dialects",
             "dumps",
             "entries",
+            "entry_encoding",
+            "entry_fields",
             "env",
             "nested",
             "readers",
