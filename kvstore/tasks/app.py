@@ -1,4 +1,9 @@
-"""App, which registers task functions and submits tasks."""
+"""App, which registers task functions and submits tasks.
+
+`submit` and `submit_group` pass their keyword arguments on to the task, which may have parameters of any name. So their
+own parameters are positional-only. `submit(function=resize)` works nevertheless: if a parameter is left at its default
+`BY_KEYWORD`, then `take_function` or `take_argument` takes its value out of the keyword arguments.
+"""
 
 import inspect
 import json
@@ -69,6 +74,11 @@ class ScheduleOptions(TypedDict, total=False):
     may_overlap: bool  # submit the task even if the previous run has not finished
 
 
+_SCHEDULE_OPTIONS: Final = frozenset(ScheduleOptions.__annotations__)
+_SET_SCHEDULE_OPTIONS: Final = _SCHEDULE_OPTIONS | {"timeout"}  # the timeout of the request that stores the schedule
+_DECLARE_SCHEDULE_OPTIONS: Final = _SCHEDULE_OPTIONS - {"paused"}
+
+
 @final
 class App:
     """A registry of task functions and a connection to the cluster.
@@ -103,7 +113,8 @@ class App:
         timeout = options.get("timeout")
         if isinstance(timeout, timedelta):
             options["timeout"] = timeout.total_seconds()
-        if unknown := options.keys() - inspect.signature(Client).parameters.keys():
+        client_parameters = inspect.signature(Client).parameters
+        if unknown := options.keys() - client_parameters.keys():
             raise InvalidOption(f"App has no option {min(unknown)}")
         self._options = options
         self._connections = Connections(lambda: self.endpoints, options)
@@ -192,13 +203,13 @@ class App:
 
     def _register(
         self,
-        kind: Callable[..., Any],
+        wrapper: Callable[..., Any],
         function: Callable[..., Any] | None,
         name: str,
         isolated: bool,
         options: TaskOptions,
     ) -> Any:
-        """Register the function as an instance of `kind`. Without a function, return a decorator that does so."""
+        """Register the function as a `TaskFunction` made by `wrapper`. Without a function, return a decorator."""
         options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
@@ -208,7 +219,7 @@ class App:
                 raise InvalidOption(f"{function!r:.200} has no name; give the task one with name=")
             if options.get("id"):
                 raise InvalidOption("id would make every call the same task; give it to using() instead")
-            registered: TaskFunction[..., Any] = kind(
+            registered: TaskFunction[..., Any] = wrapper(
                 function, name or function.__qualname__, isolated=isolated, options=options, app=self
             )
             if registered.name in self.functions:
@@ -260,7 +271,7 @@ class App:
         function = take_function(function, kwargs)
         task = function.task(*args, **kwargs)
         submitted = await self.client.tasks.submit([task])
-        handle = self._handle(submitted.ids[0], task, function)
+        handle = self._handle_for_submitted(submitted.ids[0], task, function)
         if submitted.duplicates:
             # If a generated id already exists, an earlier try of this call has created the task.
             is_own_repeat = submitted.repeated and is_generated(task.id)
@@ -291,14 +302,15 @@ class App:
         final_task = function.task(*args, **kwargs)
         members = enroll(tasks, final_task)
         id_, duplicate = await self.client.tasks._submit_group(members, final_task, GROUP_TASKS, timeout=None)
-        handle = self._handle(id_, final_task, function)
+        handle = self._handle_for_submitted(id_, final_task, function)
         handle.duplicate = duplicate
         return handle
 
-    def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
-        # If the unique key was already taken, `id_` refers to the existing task, whose result type may differ.
-        # This task's own id may come back with a prefix, which the cluster adds if another queue uses that id.
-        decode = function.decode_result if id_.endswith(task.id) else None
+    def _handle_for_submitted(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
+        """Return a handle for `id_`, with which the cluster has responded to the submission of `task`."""
+        is_same_task = id_.endswith(task.id)  # the cluster adds a prefix if another queue uses the task's id
+        # Otherwise `id_` is an older task with the same unique key, whose result type may differ.
+        decode = function.decode_result if is_same_task else None
         handle: Handle[R] = Handle(self, id_, decode)
         handle._is_exact = True  # the id comes from the cluster, and needs no look-up
         return handle
@@ -310,7 +322,7 @@ class App:
 
         Setting an unchanged schedule again keeps its next time. `client.tasks.delete_schedule` deletes it.
         """
-        if unknown := when.keys() - {*ScheduleOptions.__annotations__, "timeout"}:
+        if unknown := when.keys() - _SET_SCHEDULE_OPTIONS:
             raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")
         await self.client.tasks.set_schedule(name, task, **when)
 
@@ -321,7 +333,7 @@ class App:
 
         The options are those of `schedule`, except for `paused`, which is left to operators.
         """
-        if unknown := when.keys() - (ScheduleOptions.__annotations__.keys() - {"paused"}):
+        if unknown := when.keys() - _DECLARE_SCHEDULE_OPTIONS:
             raise InvalidOption(f"a declared schedule has no option {min(unknown)}")
         if isinstance(task, Task) and is_chosen(task.id):
             raise InvalidOption("the task of a schedule cannot have an id, because each run gets its own")

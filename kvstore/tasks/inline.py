@@ -15,6 +15,7 @@ from kvstore.pb.rpc_pb2 import Compare
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.own_writes import incremented, written_value
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -77,10 +78,9 @@ class InlineAttempt(Attempt):
     def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Return the value that the function wrote to a key, or else the one in `keys`."""
         name = to_bytes(key)
-        is_written, value = self._written(name)
-        if is_written:
-            return value
-        return self._incremented(name, self._keys.get(name))
+        if written := written_value(self.operations, self._writes, name):
+            return written.value
+        return incremented(self._writes, name, self._keys.get(name))
 
     async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Like `get`, for coroutines."""

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from kvstore.client import txn as ops
-from kvstore.client.durations import InvalidOption
+from kvstore.client.durations import Duration, InvalidOption
 from kvstore.common.transactions import AnyPut, AnyTxn, all_ops
-from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, SignalRequest
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 
 Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
@@ -46,6 +46,47 @@ def may_write(nested: AnyTxn, key: bytes) -> bool:
         if isinstance(op, KeysOp) and op.request_increment.key == key:
             return True
     return False
+
+
+def position_of(operations: Sequence[ops.AnyRequest], write: Write) -> int | None:
+    """Return the write's index, or None if the program has removed it from `Change.operations`."""
+    for position, operation in enumerate(operations):
+        if operation is write:
+            return position
+    return None
+
+
+def merged_position(operations: Sequence[ops.AnyRequest], position: int, earlier: Write, later: Write) -> int:
+    """Return where the later write goes when it replaces the earlier one at `position`, or raise InvalidOption."""
+    between = [operation for operation in operations[position + 1 :] if uses_key(operation, later.key)]
+    check_replaceable(earlier, later)
+    if must_follow(later, between):
+        return len(operations) - 1
+    check_movable(earlier, between, later)
+    return position
+
+
+def inherit_prev_kv(earlier: Write, later: Write) -> None:
+    """Let the later write ask for the key's previous value if the earlier one did."""
+    if not isinstance(later, IncrementRequest) and getattr(earlier, "prev_kv", False):
+        later.prev_kv = True
+
+
+def needs_stored_key(put: AnyPut, earlier: Write, *, keep_ttl: bool) -> bool:
+    """Return whether the put keeps a part of the stored key that the earlier write may have changed."""
+    if put.ignore_value or put.ignore_lease:
+        return True
+    earlier_keeps_ttl = isinstance(earlier, KeysPutRequest) and earlier.keep_ttl
+    return keep_ttl and not earlier_keeps_ttl
+
+
+def override_expires(operations: Sequence[ops.AnyRequest], put: AnyPut, ttl: Duration | None) -> None:
+    """Give a merged put's TTL to the `expire` operations that it has moved ahead of, so that they do not undo it."""
+    for operation in reversed(operations):
+        if operation is put:
+            return
+        if isinstance(operation, ExpireRequest) and uses_key(operation, put.key):
+            operation.CopyFrom(ops.expire(put.key, ttl))
 
 
 def must_follow(write: Write, between: Sequence[ops.AnyRequest]) -> bool:

@@ -1,6 +1,6 @@
 """Reads the results of a group for its final task.
 
-A member of a group has either an id that the user has chosen, or one that begins with the final task's id and a slash.
+A member of a group has either an id that the user has chosen, or a *derived* one such as `FINAL_TASK_ID/000007`.
 If another queue already uses an id, the cluster stores the task as `kvstore/id/QUEUE_HASH/ID`. `asked_id` removes that
 prefix again.
 """
@@ -8,7 +8,7 @@ prefix again.
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks import TaskCalls, TaskInfo
@@ -19,45 +19,73 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import Connected
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
-GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # (task name, encoded result), or an error
-
 RESULTS_MAX: Final = 1000  # maximum number of tasks to list in one request
 READS_MAX: Final = 50  # maximum number of concurrent reads for tasks with user-chosen ids
 
 
-async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
-    """Return the results of the group whose final task is `last`, in submission order."""
-    chosen = chosen_ids(last)
-    ids = member_ids(last, chosen)
-    prefix_of_derived = f"{asked_id(last.id)}/"
-    user_ids = set(chosen.values())
-    results: dict[str, GroupResult] = {}
+class EncodedResult(NamedTuple):
+    task_name: str
+    data: bytes
 
-    def add_if_member(task: TaskInfo) -> None:
-        id_ = asked_id(task.id)
-        has_member_id = id_ in user_ids or id_.startswith(prefix_of_derived)
-        if has_member_id and task.then == last.id:  # `then` names the task's final task
-            results[id_] = _result(task)
 
-    async for task in _read_by_id(tasks, list(chosen.values())):
-        add_if_member(task)
-    # Also list tasks under QUALIFIED_ID, the prefix that the cluster adds if another queue already uses a task's id.
-    for prefix in (prefix_of_derived, QUALIFIED_ID):
-        if len(results) < last.waits_for:
-            async for task in _read_by_prefix(tasks, prefix):
-                add_if_member(task)
+GroupResult: TypeAlias = EncodedResult | TaskFailed | TaskCancelled
 
-    if len(results) < last.waits_for:
-        missing = next(id_ for id_ in ids if id_ not in results)
-        await _raise_if_hidden(tasks, missing)
 
-    order = ids if chosen else sorted(results)  # derived ids sort in the order of submission
-    return [results[id_] for id_ in order if id_ in results]
+class _Collector:
+    """Picks the members of one group out of the tasks that are read, and keeps their results."""
+
+    def __init__(self, final_task: Task) -> None:
+        chosen_by_position = chosen_ids(final_task)
+        self.chosen_ids = list(chosen_by_position.values())
+        self.derived_prefix = f"{asked_id(final_task.id)}/"
+        self._final_task = final_task
+        self._chosen_id_set = set(self.chosen_ids)
+        self._expected_ids = member_ids(final_task, chosen_by_position)  # in submission order
+        self._results: dict[str, GroupResult] = {}  # by id
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self._results) >= self._final_task.waits_for
+
+    async def collect(self, candidates: AsyncIterator[TaskInfo]) -> None:
+        async for task in candidates:
+            id_ = asked_id(task.id)
+            has_member_id = id_ in self._chosen_id_set or id_.startswith(self.derived_prefix)
+            if has_member_id and task.then == self._final_task.id:  # `then` names the task's final task
+                self._results[id_] = _result(task)
+
+    def first_missing_id(self) -> str:
+        return next(id_ for id_ in self._expected_ids if id_ not in self._results)
+
+    def ordered_results(self) -> list[GroupResult]:
+        if self.chosen_ids:
+            return [self._results[id_] for id_ in self._expected_ids if id_ in self._results]
+        # Derived ids sort in submission order. Sorting also covers other suffixes, which the low-level API allows.
+        return [self._results[id_] for id_ in sorted(self._results)]
+
+
+async def group_results(tasks: TaskCalls, final_task: Task) -> list[GroupResult]:
+    """Return the results of the tasks for which `final_task` has waited, in submission order."""
+    collector = _Collector(final_task)
+    await collector.collect(_read_by_id(tasks, collector.chosen_ids))
+    for prefix in (collector.derived_prefix, QUALIFIED_ID):  # the latter is `kvstore/id/`
+        if not collector.is_complete:
+            await collector.collect(_read_by_prefix(tasks, prefix))
+
+    if not collector.is_complete:
+        # Either permissions hide a member, or the group was made with the low-level API and has unrelated ids.
+        missing_id = collector.first_missing_id()
+        if await _exists(tasks, missing_id):
+            raise PermissionError(f"the group's result {missing_id} is in a queue that this worker may not read")
+    return collector.ordered_results()
 
 
 def decode_results(app: Connected, results: Sequence[GroupResult]) -> list[Any]:
     """Decode the results for `current().results`. An error stays in the place of its task's result."""
-    return [app.decode_result(*result) if isinstance(result, tuple) else result for result in results]
+    return [
+        app.decode_result(result.task_name, result.data) if isinstance(result, EncodedResult) else result
+        for result in results
+    ]
 
 
 async def _read_by_id(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[TaskInfo]:
@@ -76,19 +104,19 @@ async def _read_by_prefix(tasks: TaskCalls, prefix: str) -> AsyncIterator[TaskIn
             yield task
 
 
-async def _raise_if_hidden(tasks: TaskCalls, id_: str) -> None:
-    """Raise PermissionError if a task exists although it was not listed."""
+async def _exists(tasks: TaskCalls, id_: str) -> bool:
     try:
-        with suppress(PermissionDenied):
-            await tasks.get(id_)  # only to see whether it raises NotFound
+        await tasks.get(id_)
+    except PermissionDenied:
+        return True
     except NotFound:
-        return  # a group that was created with the low-level API does not derive its ids from the final task's id
-    raise PermissionError(f"the group's result {id_} is in a queue that this worker may not read")
+        return False
+    return True
 
 
 def _result(task: TaskInfo) -> GroupResult:
     if task.state == "done":
-        return task.name, task.result
+        return EncodedResult(task.name, task.result)
     if task.state == "cancelled":
         return TaskCancelled(task.id)
     if task.state == "failed":

@@ -1,0 +1,300 @@
+"""`Change`, the base class of a transaction and of a task's attempt.
+
+    stock = change.get("stock/cats")    # reads now, and commits only if the key is unchanged
+    change.put("stock/cats", "2")       # is only collected
+    change.submit(ship, "cat")          # likewise
+
+A task may have a *unique key*. While one task of a queue has that key, the cluster skips others with the same key.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack
+
+from kvstore.client import Client
+from kvstore.client import txn as ops
+from kvstore.client.blocking import loop_thread
+from kvstore.client.calls.idempotency import NO_LIMITS, Limits
+from kvstore.client.durations import Duration, InvalidOption
+from kvstore.client.errors import RequestTooLarge
+from kvstore.client.task_ids import is_generated
+from kvstore.client.types import Bytes, to_bytes
+from kvstore.common.transactions import TASKS_MAX, AnyTxn
+from kvstore.pb.keys_pb2 import IncrementRequest
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.connections import Connected
+from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
+from kvstore.tasks.merging import (
+    Write,
+    check_outside,
+    inherit_prev_kv,
+    merged_position,
+    needs_stored_key,
+    override_expires,
+    position_of,
+    sum_increments,
+)
+from kvstore.tasks.own_writes import incremented, written_value
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _Read(NamedTuple):
+    value: bytes | None
+    mod_revision: int
+
+
+class Change:
+    """Collects writes and tasks, which are committed atomically when the transaction or the task completes.
+
+    It has each operation of `kvstore.client.txn` under the same name. A call that would take the transaction past one
+    of the cluster's limits raises `RequestTooLarge`, and adds nothing.
+
+    A transaction may write each key only once, so several writes of one key are merged, at the position of the first.
+    If the merged write would not have the effect of separate calls, the later call raises `InvalidOption`.
+    """
+
+    def __init__(self, app: Connected | None = None, limits: Limits = NO_LIMITS) -> None:
+        self.compares: list[Compare] = []
+        self.operations: list[ops.AnyRequest] = []
+        self.tasks: list[Task] = []
+        self._app = app
+        self._limits = limits
+        self._bytes = 0
+        self._writes: dict[bytes, Write] = {}  # by key: its put, delete or increment in `operations`
+        self._increment_options: dict[bytes, object] = {}  # by key: the bounds and the TTL as the caller gave them
+        self._range_deletes: list[DeleteRangeRequest] = []
+        self._reads: dict[bytes, _Read] = {}  # by key: the reads that the commit checks
+
+    def when(self, *compares: Compare) -> None:
+        """Commit only if these comparisons, built with `kvstore.client.txn`, are true at commit time."""
+        self._grow(sum(compare.ByteSize() for compare in compares), compares=len(compares))
+        self.compares += compares
+
+    def put(
+        self,
+        key: Bytes,
+        value: Bytes = b"",
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        **options: Unpack[ops.PutOptions],
+    ) -> None:
+        """Add a write, which replaces an earlier write of the same key. The arguments are those of `Client.put`."""
+        put = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
+        earlier = self._writes.get(put.key)
+        if earlier is None:
+            self._write(put)
+            return
+
+        if needs_stored_key(put, earlier, keep_ttl=keep_ttl):
+            raise _already_written(put.key)
+        self._write(put)
+        if not keep_ttl:
+            override_expires(self.operations, put, ttl)
+
+    def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
+        """Add a deletion. The arguments are those of `Client.delete`."""
+        delete = ops.delete(key, range_end, **options)
+        if delete.range_end:
+            for write in self._writes.values():
+                check_outside(delete, write)
+            self._append(delete)
+            self._range_deletes.append(delete)
+        else:
+            self._write(delete)
+
+    def increment(
+        self,
+        key: Bytes,
+        by: int = 1,
+        *,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Add to a counter. The arguments are those of `Client.increment`.
+
+        Increments of one key with the same options are added up. The bounds apply after each of the increments.
+        """
+        increment = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
+        earlier = self._writes.get(increment.key)
+        options = (minimum, maximum, increment.ttl_ms)
+        if isinstance(earlier, IncrementRequest) and self._increment_options[increment.key] == options:
+            increment = sum_increments(earlier, increment)
+        elif earlier is not None:
+            raise _already_written(increment.key)
+        self._write(increment)
+        self._increment_options[increment.key] = options
+
+    def expire(self, key: Bytes, ttl: Duration | None) -> None:
+        """Set, renew or remove a key's TTL. The arguments are those of `Client.expire`."""
+        self._append(ops.expire(key, ttl))
+
+    def message(self, topic: str, value: Bytes, *, key: Bytes = b"", headers: Mapping[str, str] | None = None) -> None:
+        """Publish a message with the commit. Each message to one topic needs a `key` of its own."""
+        put = ops.message(topic, value, key=key, headers=headers)
+        if put.key in self._writes:
+            raise InvalidOption(f"a transaction can publish only one message to {topic!r} with the key {key!r:.200}")
+        self._write(put)
+
+    def signal(self, run_id: str, name: str, value: object = None, *, kind: Any = None) -> None:
+        """Send a signal to a workflow run with the commit. The arguments are those of `txn.signal`."""
+        self._append(ops.signal(run_id, name, value, kind=kind))
+
+    def txn(
+        self,
+        when: Sequence[Compare] = (),
+        then: Sequence[ops.AnyRequest] = (),
+        otherwise: Sequence[ops.AnyRequest] = (),
+    ) -> None:
+        """Add a nested transaction. Its comparisons choose its branch, and do not prevent the commit.
+
+        They see the stored keys, and not the writes that were added earlier.
+        """
+        self._append(ops.txn(when, then, otherwise))
+
+    def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Add a task and return its id.
+
+        If a task or a step stores that id, and the unique key turns out to be taken, the id leads to the task that
+        has the key. After `App.transaction`, `ids` has the id of that task.
+        """
+        task = take_function(function, kwargs).task(*args, **kwargs)
+        if task.unique_key:
+            for earlier in self.tasks:
+                if _unique_name(earlier) == _unique_name(task):
+                    return earlier.id
+
+        if not is_generated(task.id) and any(earlier.id == task.id for earlier in self.tasks):
+            raise InvalidOption(f"the transaction already has a task with the id {task.id}")
+        if len(self.tasks) >= TASKS_MAX:
+            raise RequestTooLarge(f"a transaction can submit at most {TASKS_MAX} tasks; `submit_group` takes more")
+        self._grow(task.ByteSize())
+        self.tasks.append(task)
+        return task.id
+
+    def _append(self, operation: ops.AnyRequest) -> None:
+        self._grow(operation.ByteSize(), operations=1)
+        self.operations.append(operation)
+
+    def _write(self, write: Write) -> None:
+        """Add a write of a single key, or merge it with an earlier write of that key."""
+        for delete in self._range_deletes:
+            check_outside(delete, write)
+
+        earlier = self._writes.get(write.key)
+        position = None if earlier is None else position_of(self.operations, earlier)
+        if position is None:
+            self._append(write)
+        else:
+            self._replace(position, write)
+        self._writes[write.key] = write
+
+    def _replace(self, position: int, write: Write) -> None:
+        earlier = self._writes[write.key]
+        new_position = merged_position(self.operations, position, earlier, write)
+        inherit_prev_kv(earlier, write)
+        self._grow(write.ByteSize() - earlier.ByteSize())
+        del self.operations[position]
+        self.operations.insert(new_position, write)
+
+    def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
+        """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
+        operation_count = len(self.operations) + operations
+        condition_count = len(self.compares) + len(self._reads) + compares
+        if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
+            raise RequestTooLarge(
+                f"a transaction can have {self._limits.txn_ops} operations, and as many conditions and checked reads "
+                "(--max-txn-ops)"
+            )
+        if self._limits.request_bytes and self._bytes + size > self._limits.request_bytes:
+            raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
+        self._bytes += size
+
+    def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Return the value of a key, or None if it does not exist. It reflects the writes added so far.
+
+        In a task, it waits while the cluster is unreachable.
+
+        check: commit the writes and tasks only if the key has not changed since. Otherwise a task runs again, without
+            using up a retry.
+        """
+        return _blocking("get", self.aget(key, check=check))
+
+    async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
+        """Like `get`, for coroutines."""
+        name = to_bytes(key)
+        if written := written_value(self.operations, self._writes, name):
+            return written.value
+
+        if check:
+            stored = await self._checked_read(name)
+        else:
+            stored = (await self._read(lambda client: client.get(name))).value
+        return incremented(self._writes, name, stored)
+
+    async def _checked_read(self, key: bytes) -> bytes | None:
+        """Read a key once, and remember its revision for the conditions of the commit."""
+        if key not in self._reads:
+            if self.operations or self.tasks:  # without anything to commit, a read does not count towards the limits
+                self._grow(len(key), compares=1)
+            stored = await self._read(lambda client: client.get(key))
+            revision = stored.kvs[0].mod_revision if stored.kvs else 0  # a missing key compares as revision 0
+            self._reads.setdefault(key, _Read(stored.value, revision))  # a concurrent read may have come first
+        return self._reads[key].value
+
+    def ttl(self, key: Bytes) -> float | None:
+        """Return the seconds until the stored key expires, as `Client.ttl` does. Unlike `get`, it adds no condition."""
+        return _blocking("ttl", self.attl(key))
+
+    async def attl(self, key: Bytes) -> float | None:
+        """Like `ttl`, for coroutines."""
+        name = to_bytes(key)
+        return await self._read(lambda client: client.ttl(name))
+
+    async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
+        if self._app is None:
+            raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
+        return await call(self._app.client)
+
+    def _conditions(self) -> list[Compare]:
+        """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""
+        conditions = [*self.compares]
+        if self.operations or self.tasks:
+            for key, read in self._reads.items():
+                conditions.append(ops.mod_revision(key).equals(read.mod_revision))
+        return conditions
+
+    def request(self) -> AnyTxn | None:
+        """Return the transaction, or None if there are no conditions or writes."""
+        conditions = self._conditions()
+        if not conditions and not self.operations:
+            return None
+        return ops.txn(conditions, self.operations)
+
+
+def _already_written(key: bytes) -> InvalidOption:
+    return InvalidOption(f"this operation needs the stored state of {key!r:.200}, which the transaction writes")
+
+
+def _unique_name(task: Task) -> tuple[str, str]:
+    return task.queue or "default", task.unique_key
+
+
+def _blocking(name: str, read: Coroutine[Any, Any, T]) -> T:
+    """Run a read on the background loop. Raises TypeError if the caller is on an event loop."""
+    if _is_on_event_loop():
+        read.close()
+        raise TypeError(f"{name} would block the event loop; in a coroutine, use `await current().a{name}(key)`")
+    return loop_thread().run(read)
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
