@@ -174,8 +174,6 @@ ENTRY_POINTS = {
     "kvstore/contrib/django/apps.py": "Django finds it by its name",
     "kvstore/contrib/django/management/commands/kvstore_worker.py": "manage.py kvstore_worker",
     "kvstore/contrib/keyvalue.py": "programs import it",
-    "kvstore/contrib/limits.py": "programs import it",
-    "kvstore/contrib/pydantic_ai.py": "programs import it",
     "kvstore/kvctl/main.py": "the script `kvctl`",
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
     "kvstore/tasks/processes/child_main.py": "kvstore/tasks/processes/guard.py imports it by its name, after its fork",

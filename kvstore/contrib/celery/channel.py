@@ -1,7 +1,10 @@
 """Kombu's channel. Its methods and their arguments are those of AMQP.
 
 A queue is either one of the cluster's task queues, or *temporary*: it then exists only in this connection's memory, and
-receives broadcasts. The exchange "" is AMQP's default, which routes to the queue that the routing key names.
+receives broadcasts. A queue that is declared as auto-delete or exclusive becomes temporary when it is bound, provided
+that it is not durable or that the exchange is a fanout.
+
+The exchange "" is AMQP's default, which routes to the queue that the routing key names.
 """
 
 from collections.abc import Callable
@@ -37,6 +40,14 @@ class Consumer:
 
 
 class Channel(StdChannel):  # type: ignore[misc]
+    """Translates Kombu's blocking calls into requests, which run in the thread of the client's background loop.
+
+    `_call(action, request)` runs `request(client)` there and waits for it. `action` describes the request in an error.
+
+    A channel that consumes task queues has a `Worker` in that thread. This is not Celery's worker, but the channel's
+    session with the cluster, which receives messages and holds them until they are acknowledged.
+    """
+
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.channel_id = next(connection.channel_ids)
@@ -53,7 +64,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         worker = self._worker
         self._worker = None
         if self.connection.is_inherited:
-            return
+            return  # this is a forked child, and the consumers belong to its parent
         for tag in list(self._consumers):
             self.basic_cancel(tag)
         if worker is not None:
@@ -87,17 +98,18 @@ class Channel(StdChannel):  # type: ignore[misc]
             return queue_declare_ok_t(queue, message_count=len(temporary.payloads), consumer_count=0)
         if passive:
             # Only a passive declaration counts the messages, because a producer may not be allowed to read its queue.
-            count = partial(queues.count, queue=self._options.task_queue(queue))
-            return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
+            return self._read_counts(queue)
+
         if auto_delete or exclusive:
             self.connection.auto_delete_queues[queue] = AutoDeleteQueue(is_durable=durable)
-        elif arguments and arguments.keys() & {"x-expires", "x-message-ttl"}:
-            # Expiry is not supported. If it were silently ignored, the queue would grow until the store is full.
-            raise OperationalError(
-                f"the durable queue {queue!r} and its messages cannot expire; remove its expires and message_ttl, "
-                "or turn off event_queue_durable and control_queue_durable"
-            )
+        elif arguments:
+            _refuse_expiry(queue, arguments)
         return queue_declare_ok_t(queue, message_count=0, consumer_count=0)
+
+    def _read_counts(self, queue: str) -> queue_declare_ok_t:
+        count = partial(queues.count, queue=self._options.task_queue(queue))
+        message_count, consumer_count = self._call(f"read the queue {queue!r}", count)
+        return queue_declare_ok_t(queue, message_count, consumer_count)
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> Binding:
         return Binding(queue, routing_key or "", self.connection.exchange_types.get(exchange, "direct"))
@@ -108,7 +120,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         source = Exchange(exchange, self._options)
         binding = self._binding(queue, exchange, routing_key)
         action = f"bind the queue {queue!r} under the prefix {self._options.key_prefix!r}"
-        if temporary := self.connection.temporary_queue_for(binding):
+        if temporary := self.connection.temporary_queue_for(binding):  # the first binding creates the temporary queue
             self._call(action, lambda client: temporary.bind(client, source, binding))
         else:
             self._call(action, lambda client: source.bind(client, binding))
@@ -129,10 +141,10 @@ class Channel(StdChannel):  # type: ignore[misc]
         return self._call(f"purge the queue {queue!r}", partial(queues.purge, queue=self._options.task_queue(queue)))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        _name, messages, consumers = self.queue_declare(queue, passive=True)
-        if if_empty and messages:
+        counts = self.queue_declare(queue, passive=True)  # in AMQP, a passive declaration only reads
+        if if_empty and counts.message_count:
             return
-        if if_unused and consumers:
+        if if_unused and counts.consumer_count:
             return
 
         self.connection.auto_delete_queues.pop(queue, None)
@@ -227,8 +239,11 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def _notify_worker(self, method: Callable[..., None], *arguments: object) -> None:
         """Call a method of the worker without waiting for it. Calls keep their order."""
-        if self._worker is not None and not self.connection.is_inherited:
-            loop_thread().loop.call_soon_threadsafe(method, self._worker, *arguments)
+        if self._worker is None:
+            return
+        if self.connection.is_inherited:
+            return  # this is a forked child, and the worker belongs to its parent
+        loop_thread().loop.call_soon_threadsafe(method, self._worker, *arguments)
 
     def _deliver_task(self, attempt: TaskAttempt) -> bool:
         """Pass a message to its consumer, and return whether that was possible. Otherwise reject the message."""
@@ -237,8 +252,10 @@ class Channel(StdChannel):  # type: ignore[misc]
         if consumer is None:  # the consumer was cancelled while the message was in transit
             self.basic_reject(task.id, requeue=True)
             return False
+
+        is_redelivered = attempt.number > 1 or attempt.releases > 0
         try:
-            message = decode(task.payload, self, task.id, is_redelivered=attempt.number > 1 or attempt.releases > 0)
+            message = decode(task.payload, self, task.id, is_redelivered=is_redelivered)
         except ValueError as error:
             log.error("task dead-lettered", task=task.id, queue=task.queue, reason=str(error))
             self._notify_worker(Worker.dead_letter, task.id, str(error))
@@ -256,3 +273,12 @@ class Channel(StdChannel):  # type: ignore[misc]
             return False
         consumer.callback(message)
         return True
+
+
+def _refuse_expiry(queue: str, arguments: dict[str, Any]) -> None:
+    """Expiry is not supported. If it were silently ignored, the queue would grow until the store is full."""
+    if "x-expires" in arguments or "x-message-ttl" in arguments:
+        raise OperationalError(
+            f"the durable queue {queue!r} and its messages cannot expire; remove its expires and message_ttl, "
+            "or turn off event_queue_durable and control_queue_durable"
+        )

@@ -45,17 +45,17 @@ class Run:
     traceback: str = ""
 
 
-def split(alias: str, keywords: Mapping[str, Any]) -> tuple[Enqueued, dict[str, Any]]:
+def extract_enqueued(alias: str, payload_kwargs: Mapping[str, Any]) -> tuple[Enqueued, dict[str, Any]]:
     """Split keyword arguments into `Enqueued` and the task's own. `alias` is the backend if `Enqueued` is absent."""
-    kwargs = dict(keywords)
+    kwargs = dict(payload_kwargs)
     return Enqueued(**kwargs.pop(ENQUEUED, {"backend": alias})), kwargs
 
 
-def find_task(path: str, id_: str) -> "base.Task[..., Any]":
+def find_task(path: str, *, name_in_error: str) -> "base.Task[..., Any]":
     """Import a task. Anything but a `Task` is rejected, so that queue writers cannot run arbitrary functions."""
     task = import_string(path)
     if not isinstance(task, base.Task):
-        raise SuspiciousOperation(f"Task {id_} does not point to a Task ({path})")
+        raise SuspiciousOperation(f"Task {name_in_error} does not point to a Task ({path})")
     return task
 
 
@@ -83,6 +83,7 @@ def as_enqueued(task: "base.Task[..., Any]", enqueued: Enqueued) -> "base.Task[.
 
 def task_result(
     task: "base.Task[..., Any]",
+    *,
     id_: str,
     enqueued: Enqueued,
     args: Sequence[Any],

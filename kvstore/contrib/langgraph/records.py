@@ -12,21 +12,38 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import ceil, isqrt
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import uuid4
 
 from kvstore.client import Client, KeyValue, txn
 from kvstore.client.errors import ClientError, DataLoss, DeadlineExceeded, RequestTooLarge, Unavailable
 from kvstore.client.types import prefix_end
 from kvstore.contrib.key_paths import Scan
+from kvstore.pb.rpc_pb2 import Compare
 
 PART_BYTES: Final = 512 * 1024  # larger log entries would delay other clients' writes
 PART_BYTES_MIN: Final = 2048
+FIRST_PAGE_PARTS: Final = 8  # parts are large, so the first request of a read asks for only this many
 UPLOAD_SECONDS: Final = 600.0
 
 # The first byte of a record
 _WHOLE: Final = b"="  # =VALUE
-_SPLIT: Final = b">"  # >UPLOAD/ COUNT, where UPLOAD is a random id and COUNT the number of parts
+_SPLIT: Final = b">"  # >UPLOAD/ COUNT
+
+
+class _SplitRecord(NamedTuple):
+    """The record of a value that is stored in parts."""
+
+    upload: bytes  # a random id and a slash
+    part_count: int
+
+    def encode(self) -> bytes:
+        return b"%b%b %d" % (_SPLIT, self.upload, self.part_count)
+
+    @staticmethod
+    def decode(record: bytes) -> "_SplitRecord":
+        upload, part_count = record[len(_SPLIT) :].split()
+        return _SplitRecord(upload, int(part_count))
 
 
 class Records:
@@ -34,12 +51,12 @@ class Records:
 
     def __init__(self, client: Client, prefix: bytes) -> None:
         self._client = client
-        self._records = prefix + b"records/"
-        self._parts = prefix + b"parts/"
+        self._records_prefix = prefix + b"records/"
+        self._parts_prefix = prefix + b"parts/"
 
     async def read(self, path: bytes) -> tuple[bytes | None, int]:
         """Return a record's value and revision, or None and 0."""
-        stored = await self._client.get(self._records + path)
+        stored = await self._client.get(self._records_prefix + path)
         if not stored.kvs:
             return None, 0
         return await self._read_value(stored.kvs[0])
@@ -47,27 +64,30 @@ class Records:
     async def read_all(self, prefix: bytes) -> dict[bytes, bytes]:
         """Return the values of the records whose paths have this prefix. They are read in the order of their paths."""
         values = {}
-        async for record in Scan(self._client, self._records + prefix):
+        async for record in Scan(self._client, self._records_prefix + prefix):
             value, _ = await self._read_value(record)
             if value is None:  # a concurrent delete is under way, so discard the partial result
                 return {}
-            values[record.key.removeprefix(self._records)] = value
+            values[record.key.removeprefix(self._records_prefix)] = value
         return values
 
     async def _read_value(self, record: KeyValue) -> tuple[bytes | None, int]:
         """Return a record's value and revision. If it is replaced while its parts are read, follow the new record."""
         if record.value.startswith(_WHOLE):
             return record.value.removeprefix(_WHOLE), record.mod_revision
-        path = record.key.removeprefix(self._records)
-        upload, count = record.value[len(_SPLIT) :].split()
-        parts = [part.value async for part in Scan(self._client, self._parts + path + upload, expected=8)]
-        if len(parts) == int(count):
+
+        path = record.key.removeprefix(self._records_prefix)
+        split = _SplitRecord.decode(record.value)
+        scan = Scan(self._client, self._parts_prefix + path + split.upload, expected=FIRST_PAGE_PARTS)
+        parts = [part.value async for part in scan]
+        if len(parts) == split.part_count:
             return b"".join(parts), record.mod_revision
+
         # Parts are missing, which is normal only if the record has been replaced or deleted meanwhile.
         current = await self._client.get(record.key)
         if current.value == record.value:
             raise DataLoss(
-                f"{record.key!r} has only {len(parts)} of its {int(count)} parts; were keys deleted by hand?"
+                f"{record.key!r} has only {len(parts)} of its {split.part_count} parts; were keys deleted by hand?"
             )
         if not current.kvs:
             return None, 0
@@ -83,51 +103,55 @@ class Records:
         revision: write only if the record still has this revision. 0 requires that there is no record.
         also: operations that take effect together with the write.
         """
+        conditions = [] if revision is None else [txn.mod_revision(self._records_prefix + path).equals(revision)]
         part_bytes = min(len(value), PART_BYTES)
         while True:
             try:
-                return await self._write(path, value, part_bytes, revision, also)
+                if len(value) <= part_bytes:
+                    return await self._write_whole(path, value, conditions, also)
+                return await self._write_in_parts(path, value, part_bytes, conditions, also)
             except RequestTooLarge:  # the members have a low --max-request-bytes, or the keys are very long
                 part_bytes //= 2
                 if part_bytes < PART_BYTES_MIN:
                     raise
 
-    async def _write(
-        self, path: bytes, value: bytes, part_bytes: int, revision: int | None, also: Sequence[txn.Request]
+    async def _write_whole(
+        self, path: bytes, value: bytes, conditions: Sequence[Compare], also: Sequence[txn.Request]
     ) -> bool:
-        key = self._records + path
-        all_parts = self._parts + path
-        conditions = [] if revision is None else [txn.mod_revision(key).equals(revision)]
-        if len(value) <= part_bytes:
-            then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(all_parts, prefix=True), *also]
-            return (await self._client.txn(conditions, then)).succeeded
+        put_record = txn.put(self._records_prefix + path, _WHOLE + value)
+        delete_parts = txn.delete(self._parts_prefix + path, prefix=True)
+        result = await self._client.txn(conditions, [put_record, delete_parts, *also])
+        return result.succeeded
 
-        upload = uuid4().hex.encode() + b"/"
-        own_parts = all_parts + upload
-        record = b"%b%b %d" % (_SPLIT, upload, ceil(len(value) / part_bytes))
-        discard = [txn.delete(own_parts, prefix=True)]
+    async def _write_in_parts(
+        self, path: bytes, value: bytes, part_bytes: int, conditions: Sequence[Compare], also: Sequence[txn.Request]
+    ) -> bool:
+        key = self._records_prefix + path
+        record = _SplitRecord(upload=uuid4().hex.encode() + b"/", part_count=ceil(len(value) / part_bytes))
+        upload_prefix = self._parts_prefix + path + record.upload
+        discard_upload = txn.delete(upload_prefix, prefix=True)
         try:
-            keys = await self._upload(own_parts, value, part_bytes)
+            part_keys = await self._upload(upload_prefix, value, part_bytes)
             # It is enough to check the first part: it expires before the others, and a deletion removes all parts.
-            conditions.append(txn.version(keys[0]).greater(0))
-            then = [
-                txn.put(key, record),
-                # Delete the parts of all other uploads, which sort before or after this one.
-                txn.delete(all_parts, own_parts),
-                txn.delete(prefix_end(own_parts), prefix_end(all_parts)),
-                _as_nested_txns([txn.expire(part, ttl=None) for part in keys]),
+            parts_exist = txn.version(part_keys[0]).greater(0)
+            commit: list[txn.AnyRequest] = [
+                txn.put(key, record.encode()),
+                *_delete_all_except(self._parts_prefix + path, kept_prefix=upload_prefix),
+                _remove_ttls(part_keys),
                 *also,
             ]
-            return (await self._client.txn(conditions, then, otherwise=discard)).succeeded
+            result = await self._client.txn([*conditions, parts_exist], commit, otherwise=[discard_upload])
         except Unavailable:
             raise  # trying to delete the parts would only delay the error
         except ClientError:
-            # Delete the uploaded parts, unless an earlier attempt has written the record that refers to them.
+            is_committed = txn.value(key).equals(record.encode())  # an earlier try of the request may have succeeded
             with suppress(ClientError):
-                await self._client.txn([txn.value(key).equals(record)], otherwise=discard)
+                await self._client.txn([is_committed], otherwise=[discard_upload])
             raise
+        return result.succeeded
 
     async def _upload(self, prefix: bytes, value: bytes, part_bytes: int) -> list[bytes]:
+        """Write the parts of a value with a TTL, and return their keys."""
         keys = []
         deadline = monotonic() + UPLOAD_SECONDS
         for number, start in enumerate(range(0, len(value), part_bytes)):
@@ -139,14 +163,24 @@ class Records:
 
     def deletion(self, prefix: bytes) -> list[txn.Request]:
         """Return the operations that delete the records whose paths have this prefix."""
-        return [txn.delete(self._records + prefix, prefix=True), txn.delete(self._parts + prefix, prefix=True)]
+        return [
+            txn.delete(self._records_prefix + prefix, prefix=True),
+            txn.delete(self._parts_prefix + prefix, prefix=True),
+        ]
 
 
-def _as_nested_txns(operations: Sequence[txn.AnyRequest]) -> txn.AnyRequest:
-    """Split n operations into about sqrt(n) nested transactions.
+def _delete_all_except(prefix: bytes, kept_prefix: bytes) -> list[txn.Request]:
+    before = txn.delete(prefix, range_end=kept_prefix)
+    after = txn.delete(prefix_end(kept_prefix), range_end=prefix_end(prefix))
+    return [before, after]
+
+
+def _remove_ttls(keys: Sequence[bytes]) -> txn.AnyRequest:
+    """Return an operation that makes n keys permanent, in about sqrt(n) nested transactions.
 
     --max-txn-ops counts only the operations along one path of nesting, so this keeps the transaction under that limit.
     """
+    operations = [txn.expire(key, ttl=None) for key in keys]
     width = isqrt(len(operations))
     groups = [operations[start : start + width] for start in range(0, len(operations), width)]
     return txn.txn(then=[txn.txn(then=group) for group in groups])

@@ -17,8 +17,9 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from kvstore.contrib.key_paths import root
+from kvstore.contrib.langgraph.checkpoints import Address, Query, Saved, Serialized, State, Write
 from kvstore.contrib.langgraph.connection import Cluster, Connection
-from kvstore.contrib.langgraph.threads import Address, Query, Saved, Serialized, State, Threads, Write
+from kvstore.contrib.langgraph.threads import Threads
 
 Change: TypeAlias = Callable[[Threads], Awaitable[None]]
 

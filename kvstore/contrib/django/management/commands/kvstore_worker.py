@@ -18,7 +18,7 @@ from kvstore.common.durations import parse_seconds
 from kvstore.common.sizes import parse_bytes
 from kvstore.contrib.django.api import task_backends
 from kvstore.contrib.django.backend import KvstoreBackend
-from kvstore.contrib.django.running import load_in_child, worker_app
+from kvstore.contrib.django.worker import load_in_child, worker_app
 from kvstore.tasks import Worker
 from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.worker import CONCURRENCY, GRACE_SECONDS
