@@ -160,7 +160,7 @@ class Channel(asyncio.Protocol):
     def send(self, number: int, data: bytes, last: bool) -> None:
         """Send bytes on a stream, unless the stream has already closed."""
         if number in self._streams:
-            (nghttp2.message if last else nghttp2.data)(self._h2, number, data)
+            (nghttp2.send_last_data if last else nghttp2.send_data)(self._h2, number, data)
             self._changed()
 
     def cancel(self, number: int) -> None:

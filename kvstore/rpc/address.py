@@ -6,12 +6,13 @@ Addresses use gRPC's notation: "host:port" or "unix:PATH".
 import asyncio
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from kvstore.common.urls import unix_path
-from kvstore.rpc.certificate_address import is_address
+from kvstore.rpc.certificate_address import is_ip_address
 from kvstore.rpc.names import look_up
 
 UNIX: Final = "unix:"
@@ -69,10 +70,12 @@ def host_of(address: str) -> str:
     return host
 
 
-async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], skipped: int = 0, **options: Any) -> None:
+async def connect(
+    address: str, protocol: Callable[[], asyncio.BaseProtocol], first_index: int = 0, **options: Any
+) -> None:
     """Open a connection. `options` are passed to `loop.create_connection`.
 
-    If the host has several addresses, the first `skipped` of them are tried last.
+    If the host has several addresses, they are tried from `first_index` on, wrapping around.
     """
     loop = asyncio.get_running_loop()
     if is_unix(address):
@@ -82,63 +85,70 @@ async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], sk
     host, port = split(address)
     if options.get("ssl") and not options.get("server_hostname"):
         options["server_hostname"] = host
-    if is_address(host):  # an IP address needs no lookup
+    if is_ip_address(host):
         await loop.create_connection(protocol, host, port, **options)
         return
 
     candidates = await look_up(host, port)
-    first = skipped % len(candidates)
-    sock = await _race([*candidates[first:], *candidates[:first]])
+    first = first_index % len(candidates)
+    sock = await _Race([*candidates[first:], *candidates[:first]]).run()
     await loop.create_connection(protocol, sock=sock, **options)
 
 
-async def _race(candidates: Sequence[Any]) -> socket.socket:
-    """Connect to the results of `getaddrinfo`, and return the first socket that succeeds.
+class _Race:
+    """Connects to the results of `getaddrinfo`. Each gets a head start over the next, unless it fails (RFC 8305)."""
 
-    Each address gets a head start over the next, unless it fails earlier (RFC 8305).
-    """
-    sockets: list[socket.socket] = []
+    def __init__(self, candidates: Sequence[Any]) -> None:
+        self._untried = list(candidates)
+        self._head_start = min(HEAD_START_SECONDS, RACE_SECONDS / len(candidates))
+        self._running: set[asyncio.Task[socket.socket]] = set()
+        self._sockets_to_close: list[socket.socket] = []
 
-    async def attempt(family: int, kind: int, protocol: int, _name: str, address: Any) -> socket.socket:
+    async def run(self) -> socket.socket:
+        """Return the first socket that connects, and close the others. If all fail, raise the last error."""
+        with closing(self):
+            try:
+                winner = await self._first_connected()
+            finally:
+                await self._cancel_running()
+            self._sockets_to_close.remove(winner)
+            return winner
+
+    async def _first_connected(self) -> socket.socket:
+        errors: list[BaseException] = []
+        while self._untried or self._running:
+            connected = []
+            for attempt in await self._start_next_and_wait():
+                if error := attempt.exception():
+                    errors.append(error)
+                else:
+                    connected.append(attempt.result())
+            if connected:
+                return connected[0]
+        raise errors[-1]
+
+    async def _start_next_and_wait(self) -> set[asyncio.Task[socket.socket]]:
+        """Return the attempts that have finished, which are none if the head start runs out first."""
+        if self._untried:
+            self._running.add(asyncio.create_task(self._attempt(self._untried.pop(0))))
+        timeout = self._head_start if self._untried else None
+        done, self._running = await asyncio.wait(self._running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        return done
+
+    async def _attempt(self, candidate: Any) -> socket.socket:
+        family, kind, protocol, _, socket_address = candidate
         sock = socket.socket(family, kind, protocol)
-        sockets.append(sock)
+        self._sockets_to_close.append(sock)
         sock.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(sock, address)
+        await asyncio.get_running_loop().sock_connect(sock, socket_address)
         return sock
 
-    untried = list(candidates)
-    head_start = min(HEAD_START_SECONDS, RACE_SECONDS / len(candidates))
-    winner: socket.socket | None = None
-    running: set[asyncio.Task[socket.socket]] = set()
-    errors: list[BaseException] = []
+    async def _cancel_running(self) -> None:
+        for attempt in self._running:
+            attempt.cancel()
+        # The event loop must have stopped watching a socket before it is closed.
+        await asyncio.gather(*self._running, return_exceptions=True)
 
-    try:
-        while winner is None and (untried or running):
-            if untried:
-                candidate = untried.pop(0)
-                running.add(asyncio.create_task(attempt(*candidate)))
-            timeout = head_start if untried else None
-            done, running = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                if error := task.exception():
-                    errors.append(error)
-                elif winner is None:
-                    winner = task.result()
-
-    finally:
-        for task in running:
-            task.cancel()
-        try:
-            # Wait for the cancelled attempts, because the event loop must stop watching a socket before it is closed.
-            await asyncio.gather(*running, return_exceptions=True)
-        except asyncio.CancelledError:
-            winner = None  # nobody will receive this socket, so it is closed too
-            raise
-        finally:
-            for sock in sockets:
-                if sock is not winner:
-                    sock.close()
-
-    if winner is None:
-        raise errors[-1]
-    return winner
+    def close(self) -> None:
+        for sock in self._sockets_to_close:
+            sock.close()

@@ -43,7 +43,7 @@ def alternative_names(certificate: Any, kind: str) -> list[str]:
     return [name for name_kind, name in certificate.get("subjectAltName", ()) if name_kind == kind]
 
 
-def is_address(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     return _address(host) is not None
 
 

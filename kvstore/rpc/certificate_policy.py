@@ -55,7 +55,7 @@ def _common_names(certificate: Any) -> list[str]:
 
 def _is_named(certificate: Any, host: str) -> bool:
     """Return whether the certificate is valid for `host`. Only subject alternative names count (RFC 6125)."""
-    if certificate_address.is_address(host):
+    if certificate_address.is_ip_address(host):
         return certificate_address.is_among(host, alternative_names(certificate, "IP Address"))
 
     label, _, domain = host.lower().partition(".")

@@ -63,7 +63,7 @@ class JsonCalls:
         """
         async with aclosing(self._methods.stream(route.method, _prepend(first, requests), origin)) as responses:
             while (encoded := await self.next_message(responses)) is not None:
-                yield await self._converter.document(route.response, encoded, envelope="result")
+                yield await self._converter.document(route.response, encoded, envelope="result", is_reserved=True)
                 del encoded  # an idle stream must not keep its last response
 
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:

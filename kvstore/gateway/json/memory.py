@@ -1,12 +1,12 @@
 """Keeps the JSON gateway within the memory budgets for responses and incomplete requests (common/memory_budget.py).
 
-To let a budget interrupt a wait, the wait runs in `asyncio.timeout(None)`, which has no deadline. When the budget needs
-the memory back, its callback calls `reschedule(0)`, and the wait raises TimeoutError.
+A `Reservation` covers a response that is being built, and the budget may refuse it. A `Backlog` covers bytes that wait
+for a slow client, and the budget may drop it at any time to make room for others.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import Any, Final, final
 
@@ -30,7 +30,7 @@ WriteChunk = Callable[[bytes], Awaitable[None]]
 
 
 class Dropped(Exception):
-    """The memory budget has dropped a response that the client had not read."""
+    """The memory budget has dropped an unread response or an incomplete request."""
 
 
 @final
@@ -41,15 +41,19 @@ class Converter:
         self._budget = budget
         self._conversion_lock = asyncio.Lock()
 
-    async def document(self, kind: type[Message], encoded: bytes, envelope: str = "") -> bytes:
-        """Return the JSON of an encoded message, inside {envelope: ...} if one is named. Raises KvError."""
+    async def document(
+        self, kind: type[Message], encoded: bytes, envelope: str = "", *, is_reserved: bool = False
+    ) -> bytes:
+        """Return the JSON of an encoded message, inside {envelope: ...} if one is named. Raises KvError.
+
+        `is_reserved` says that `encoded` already counts against the budget, as the messages of a stream do.
+        """
         if len(encoded) < IN_PLACE_BYTES:
             return json_of(kind.FromString(encoded), envelope)
 
         reservation = Reservation(self._budget)
         try:
-            is_unary_response = not envelope
-            if is_unary_response:  # a stream has already reserved memory for its message
+            if not is_reserved:
                 reservation.add(len(encoded))
             async with self._conversion_lock:
                 message, elements = await in_thread(partial(_parse_and_count, kind, encoded))
@@ -81,6 +85,24 @@ def _count_elements(message: Message) -> int:
     return count
 
 
+@asynccontextmanager
+async def _backlog(budget: ResponseBudget, on_drop: Callable[[], None] | None = None) -> AsyncIterator[Backlog]:
+    """Provide an empty backlog. If the budget drops it, call `on_drop`, interrupt the block, and raise Dropped."""
+    interruption = asyncio.timeout(None)  # has no deadline until `interrupt` sets one in the past
+
+    def interrupt() -> None:
+        if on_drop is not None:
+            on_drop()
+        interruption.reschedule(0)
+
+    try:
+        async with interruption:
+            with closing(Backlog(budget, interrupt)) as backlog:
+                yield backlog
+    except TimeoutError:
+        raise Dropped from None
+
+
 async def send_counted(
     budget: ResponseBudget, send: Send, write_chunk: WriteChunk | None, message: dict[str, Any]
 ) -> None:
@@ -94,20 +116,13 @@ async def send_counted(
         await send(message)
         return
 
-    try:
-        async with asyncio.timeout(None) as timeout:
-            backlog = Backlog(budget, lambda: timeout.reschedule(0))
-            try:
-                backlog.add(size)
-                budget.enforce_ceiling()
-                if write_chunk is not None and message.get("more_body"):
-                    await write_chunk(body)
-                else:
-                    await _send_in_pieces(send, message)
-            finally:
-                backlog.close()
-    except TimeoutError:
-        raise Dropped from None
+    async with _backlog(budget) as unread:
+        unread.add(size)
+        budget.enforce_ceiling()
+        if write_chunk is not None and message.get("more_body"):
+            await write_chunk(body)
+        else:
+            await _send_in_pieces(send, message)
 
 
 async def _send_in_pieces(send: Send, message: dict[str, Any]) -> None:
@@ -133,20 +148,12 @@ async def next_chunk(
     if not buffered_bytes:
         return await anext(chunks, None)
 
-    with suppress(TimeoutError):
-        async with asyncio.timeout(None) as timeout:
-
-            def abort() -> None:
-                discard()
-                timeout.reschedule(0)
-
-            upload = Backlog(budget, abort)
-            try:
-                upload.hold(buffered_bytes)
-                chunk = await anext(chunks, None)
-                was_dropped = upload.size == 0  # the budget may drop the upload just as a chunk arrives
-                if not was_dropped:
-                    return chunk
-            finally:
-                upload.close()
-    raise UPLOAD_DROPPED.fresh()
+    try:
+        async with _backlog(budget, on_drop=discard) as upload:
+            upload.hold(buffered_bytes)  # unlike `add`, this first makes room by dropping stalled uploads
+            chunk = await anext(chunks, None)
+            if upload.size == 0:  # dropped just as the chunk arrived, too late to interrupt the wait
+                raise Dropped
+            return chunk
+    except Dropped:
+        raise UPLOAD_DROPPED.fresh() from None

@@ -34,8 +34,12 @@ def _method_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
     methods = {_method_labels(total.kind, total.path): total for total in served}
     for name, text, count_of in (
         ("started", "Total number of RPCs started on the server.", attrgetter("started")),
-        ("msg_received", "Total number of RPC stream messages received on the server.", attrgetter("received")),
-        ("msg_sent", "Total number of gRPC stream messages sent by the server.", attrgetter("sent")),
+        (
+            "msg_received",
+            "Total number of RPC stream messages received on the server.",
+            attrgetter("received_messages"),
+        ),
+        ("msg_sent", "Total number of gRPC stream messages sent by the server.", attrgetter("sent_messages")),
     ):
         yield counters(
             f"grpc_server_{name}_total",
@@ -55,17 +59,18 @@ def _method_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
         (*METHOD_LABELS, "grpc_code"),
         handled,
     )
-    if counts.seconds:
+    if counts.durations:
         yield histograms(
             "grpc_server_handling_seconds",
             "Latency in seconds of unary RPCs handled by the server.",
             METHOD_LABELS,
-            {_method_labels("unary", path): measured for path, measured in counts.seconds.items()},
+            {_method_labels("unary", path): measured for path, measured in counts.durations.items()},
         )
 
 
 def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
-    versions = counts.versions()
+    traffic = counts.read_traffic()
+    versions = traffic.versions
     # Calls through the JSON gateway are missing from `versions`. Count them under the version "unknown", as the
     # difference between all started calls and those that have a version.
     unary_calls = sum(total.started for total in served if total.kind == "unary")
@@ -81,8 +86,8 @@ def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
     )
 
     for name, text, value in (
-        ("received", "The total number of bytes received from grpc clients.", counts.received_bytes()),
-        ("sent", "The total number of bytes sent to grpc clients.", counts.sent_bytes()),
+        ("received", "The total number of bytes received from grpc clients.", traffic.received_bytes),
+        ("sent", "The total number of bytes sent to grpc clients.", traffic.sent_bytes),
     ):
         yield counter(f"etcd_network_client_grpc_{name}_bytes_total", text, value)
 

@@ -10,7 +10,9 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Generator, I
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeAlias, TypeVar, final
 
 from kvstore.errors import Code
-from kvstore.rpc.client.stream import FINISHED, OK, ResponseStream, Stream, UnaryResponse
+from kvstore.rpc.client.response_stream import ResponseStream
+from kvstore.rpc.client.stream import FINISHED, OK, Stream
+from kvstore.rpc.client.unary_response import UnaryResponse
 from kvstore.rpc.lazy_log import LazyLogger
 
 if TYPE_CHECKING:

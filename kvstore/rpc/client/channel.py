@@ -20,9 +20,12 @@ from kvstore.rpc.client.calls import (
     UnaryUnaryCall,
     usage_error,
 )
-from kvstore.rpc.client.connector import Connector, State
+from kvstore.rpc.client.connectivity import State
+from kvstore.rpc.client.connector import Connector
 from kvstore.rpc.client.direct import DirectConnection
-from kvstore.rpc.client.stream import Method, ResponseStream, Stream, UnaryResponse
+from kvstore.rpc.client.response_stream import ResponseStream
+from kvstore.rpc.client.stream import Method, Stream
+from kvstore.rpc.client.unary_response import UnaryResponse
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata as headers
 from kvstore.rpc.wire.framing import DEFLATE, GZIP, IDENTITY
@@ -96,8 +99,8 @@ class UnaryRequest(_MultiCallable):
         compression: "grpc.Compression | None" = None,
     ) -> Any:
         stream = self._new_stream(timeout, metadata, credentials, wait_for_ready, compression)
-        stream.body = stream.frame_or_fail(request)
-        if stream.body is not None:  # otherwise the serializer has raised, and the call has already failed
+        stream.unary_request = stream.frame_or_fail(request)
+        if stream.unary_request is not None:  # otherwise the serializer has raised, and the call has already failed
             stream.start()
         return self._call_type(stream)
 
@@ -118,7 +121,7 @@ class UnaryUnary(UnaryRequest):
         timeout = float(timeout)  # the compiled Stream class refuses other number types
         wait_for_ready = False
         stream = UnaryResponse(self._method, timeout, extra_headers, wait_for_ready, IDENTITY)
-        stream.start_with_wakeup(request, timeout, float(wake_seconds))
+        stream.start_with_wakeup(request, float(wake_seconds))
         return stream
 
     @staticmethod
@@ -172,7 +175,7 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> UnaryUnary:
-        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        method_info = self._connector.make_method(method, request_serializer, response_deserializer)
         return UnaryUnary(self._connector, method_info, UnaryResponse, UnaryUnaryCall)
 
     def unary_stream(
@@ -182,7 +185,7 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> UnaryRequest:
-        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        method_info = self._connector.make_method(method, request_serializer, response_deserializer)
         return UnaryRequest(self._connector, method_info, ResponseStream, UnaryStreamCall)
 
     def stream_unary(
@@ -192,7 +195,7 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> StreamRequest:
-        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        method_info = self._connector.make_method(method, request_serializer, response_deserializer)
         return StreamRequest(self._connector, method_info, UnaryResponse, StreamUnaryCall)
 
     def stream_stream(
@@ -202,7 +205,7 @@ class Channel:
         response_deserializer: Deserializer = None,
         _registered_method: bool | None = False,
     ) -> StreamRequest:
-        method_info = self._connector.method(method, request_serializer, response_deserializer)
+        method_info = self._connector.make_method(method, request_serializer, response_deserializer)
         return StreamRequest(self._connector, method_info, ResponseStream, StreamStreamCall)
 
     def open_direct(self, method: str) -> DirectConnection | None:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, final
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.nghttp2 import DataReceived, Headers, StreamClosed, TrailersReceived
 from kvstore.rpc.client.session import ClientSession
-from kvstore.rpc.client.stream import Method, encode_timeout
+from kvstore.rpc.client.stream import Method, cached_encode_timeout
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import PREFIX_BYTES, frame, prefix_of
@@ -76,11 +76,11 @@ class DirectConnection:
 
         head: Headers = [
             *self._method.fixed_headers,
-            (b"grpc-timeout", encode_timeout(timeout)),
+            (b"grpc-timeout", cached_encode_timeout(timeout)),
             *metadata.encode(extra),
         ]
         stream_id = nghttp2.NO_STREAM if self._is_shut_down else nghttp2.open_stream(self._connection, head)
-        if stream_id == nghttp2.NO_STREAM or not nghttp2.message(self._connection, stream_id, frame(request)):
+        if stream_id == nghttp2.NO_STREAM or not nghttp2.send_last_data(self._connection, stream_id, frame(request)):
             raise ConnectionError("the connection takes no more calls")
 
         try:

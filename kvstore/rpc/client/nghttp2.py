@@ -50,9 +50,9 @@ __all__ = [
     "TrailersReceived",
     "acknowledge",
     "client_connection",
-    "data",
-    "end",
-    "message",
+    "send_data",
+    "half_close",
+    "send_last_data",
     "open_stream",
     "reset",
 ]
@@ -107,7 +107,7 @@ def open_stream(connection: Connection, head: Headers) -> int:
         return NO_STREAM
 
 
-def end(connection: Connection, stream_id: int) -> bool:
+def half_close(connection: Connection, stream_id: int) -> bool:
     """Half-close a stream after its queued data."""
     try:
         connection.end_stream(stream_id)
@@ -125,7 +125,7 @@ def acknowledge(connection: Connection, stream_id: int, size: int) -> bool:
     return True
 
 
-def data(connection: Connection, stream_id: int, body: bytes) -> bool:
+def send_data(connection: Connection, stream_id: int, body: bytes) -> bool:
     """Queue data on a stream, and leave the stream open."""
     try:
         connection.send_data(stream_id, body)
@@ -134,7 +134,7 @@ def data(connection: Connection, stream_id: int, body: bytes) -> bool:
     return True
 
 
-def message(connection: Connection, stream_id: int, body: bytes) -> bool:
+def send_last_data(connection: Connection, stream_id: int, body: bytes) -> bool:
     """Send the last data of a stream."""
     try:
         connection.send_data(stream_id, body, end_stream=True)

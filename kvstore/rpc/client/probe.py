@@ -27,7 +27,15 @@ QUICK_PINGS_MAX: Final = 2
 
 @final
 class Probe:
-    """Pings the server of one session when a call gets no response, and reports if the ping gets none either."""
+    """Pings the server of one session when a call gets no response, and reports if the ping gets none either.
+
+    The session keeps the probe informed. For speed, it reports frequent events by assignment:
+
+        a call begins        it sets `has_new_call`, and calls `start_timer` unless `timer` is running
+        any bytes arrive     it sets `sent_bytes_at_last_read`
+        a DATA frame comes   it sets `pings_without_data` to 0
+        it sends any ping    it calls `count_ping`
+    """
 
     def __init__(self, session: Session, interval_seconds: float, on_unresponsive: Callable[[], None]) -> None:
         self._session = session
@@ -38,10 +46,13 @@ class Probe:
         self._last_ping_at = 0.0  # when the last ping of any kind was sent, including keepalive pings
         self.timer: asyncio.TimerHandle | None = None
 
-        # The session sets the next three attributes directly, which saves method calls for each request.
+        # The state of the session when the timer was started, against which progress is measured.
+        self._last_activity_at_start = 0.0  # its `idle_since`, a time that advances whenever data arrives
+        self._delivered_bytes_at_start = 0  # the sent bytes that TCP had acknowledged
+
         self.has_new_call = False  # a call has begun since the timer was started
         self.sent_bytes_at_last_read = 0
-        self.pings_without_data = 0  # reset by each DATA frame from the server
+        self.pings_without_data = 0
 
     @property
     def is_unanswered(self) -> bool:
@@ -55,45 +66,45 @@ class Probe:
     def start_timer(self) -> None:
         session = self._session
         self.has_new_call = False
-        delivered_bytes = session.sent_bytes - undelivered_bytes(session.transport)
-        self.timer = self._loop.call_later(self._interval_seconds, self._on_timer, session.idle_since, delivered_bytes)
+        self._last_activity_at_start = session.idle_since
+        self._delivered_bytes_at_start = session.sent_bytes - undelivered_bytes(session.transport)
+        self.timer = self._loop.call_later(self._interval_seconds, self._on_timer)
 
     def stop(self) -> None:
         if self.timer is not None:
             self.timer.cancel()
 
-    def _on_timer(self, idle_since_at_start: float, delivered_bytes_at_start: int) -> None:
-        """Check for progress since the timer was started. Without any, ping the server or report it as unresponsive.
-
-        Progress means that data has arrived, or that an upload has advanced. Sent bytes count as delivered once TCP has
-        acknowledged them.
-        """
-        session = self._session
+    def _on_timer(self) -> None:
+        """Without progress since the timer was started, ping the server, or report that a ping is unanswered."""
         self.timer = None
-        if session.is_closed:
+        if self._session.is_closed:
             return
-        has_responded = session.idle_since != idle_since_at_start
+        has_responded = self._session.idle_since != self._last_activity_at_start
         if has_responded and not self.has_new_call:
             return
 
-        now = self._loop.time()
-        bytes_in_transit = undelivered_bytes(session.transport)
-        delivered_bytes = session.sent_bytes - bytes_in_transit
-        is_uploading = bytes_in_transit > 0 and delivered_bytes > delivered_bytes_at_start
-        if has_responded or is_uploading:  # on a slow link, a ping waits behind an upload
+        bytes_in_transit = undelivered_bytes(self._session.transport)
+        if has_responded or self._is_uploading(bytes_in_transit):
             self._probed_at = None
-        elif self.is_unanswered:
-            # A nearby TCP proxy acknowledges an upload at once, and may still be forwarding it. The ping is then queued
-            # behind the upload, so the missing response does not show that the server is unresponsive.
-            has_sent_upload = session.sent_bytes - self.sent_bytes_at_last_read > SMALL_REQUEST_BYTES
-            may_be_in_proxy = has_sent_upload and bytes_in_transit == 0
-            if not may_be_in_proxy:
-                self._on_unresponsive()
-        elif self._may_ping(now):
-            self._probed_at = now
-            session.ping(PING_PAYLOAD)
-            session.schedule_flush()
+        elif not self.is_unanswered:
+            self._ping_if_allowed()
+        elif not self._may_be_in_proxy(bytes_in_transit):
+            self._on_unresponsive()
         self.start_timer()
 
-    def _may_ping(self, now: float) -> bool:
-        return self.pings_without_data < QUICK_PINGS_MAX or now >= self._last_ping_at + PING_SECONDS_MIN
+    def _is_uploading(self, bytes_in_transit: int) -> bool:
+        """Whether an upload is advancing. On a slow link, a ping would wait behind it."""
+        delivered_bytes = self._session.sent_bytes - bytes_in_transit
+        return bytes_in_transit > 0 and delivered_bytes > self._delivered_bytes_at_start
+
+    def _may_be_in_proxy(self, bytes_in_transit: int) -> bool:
+        """Whether the ping may be queued behind an upload that a TCP proxy has acknowledged but not yet forwarded."""
+        has_sent_upload = self._session.sent_bytes - self.sent_bytes_at_last_read > SMALL_REQUEST_BYTES
+        return has_sent_upload and bytes_in_transit == 0
+
+    def _ping_if_allowed(self) -> None:
+        now = self._loop.time()
+        if self.pings_without_data < QUICK_PINGS_MAX or now >= self._last_ping_at + PING_SECONDS_MIN:
+            self._probed_at = now
+            self._session.ping(PING_PAYLOAD)  # which calls `count_ping`
+            self._session.schedule_flush()

@@ -38,7 +38,7 @@ class ClientSending(Session, Generic[S]):
     def send(self, stream_id: int, body: bytes) -> bool:
         """Queue a request and schedule a write. Return False if the stream or the connection is closed."""
         self._has_sent_request.add(stream_id)
-        if not nghttp2.data(self.connection, stream_id, body):
+        if not nghttp2.send_data(self.connection, stream_id, body):
             return False
         self.schedule_flush()
         return True
@@ -50,7 +50,7 @@ class ClientSending(Session, Generic[S]):
         return not self.is_closed and self.connection.queued_body_size(stream_id) > QUEUED_BYTES_MAX
 
     def half_close(self, stream_id: int) -> None:
-        nghttp2.end(self.connection, stream_id)
+        nghttp2.half_close(self.connection, stream_id)
         self.schedule_flush()
 
     def reset(self, stream_id: int, code: int) -> None:

@@ -1,4 +1,4 @@
-"""The receiving half of a client's HTTP/2 connection: dispatches the server's frames to streams.
+"""A client's HTTP/2 connection: starts calls, moves bytes between the socket and libnghttp2, and retires.
 
 A session retires when it stops accepting calls: it then drains, which lets its open calls finish, or is already closed.
 The connector opens a new session for later calls.
@@ -14,14 +14,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, final
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import Code
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.nghttp2 import (
     ConnectionClosed,
     DataReceived,
     ErrorCode,
     GoAwayReceived,
-    Headers,
     PingAcknowledged,
     ResponseReceived,
     SettingsReceived,
@@ -29,19 +28,14 @@ from kvstore.rpc.client.nghttp2 import (
     TrailersReceived,
 )
 from kvstore.rpc.client.probe import Probe
+from kvstore.rpc.client.response_reader import ResponseReader
 from kvstore.rpc.client.sending import ClientSending
 from kvstore.rpc.client.status import (
-    DEADLINE,
-    NO_TRAILERS,
     Status,
-    status_of_bad_headers,
-    status_of_reset,
-    status_of_trailers,
+    status_of_closed,
 )
-from kvstore.rpc.client.stream import OK, Stream
+from kvstore.rpc.client.stream import Stream
 from kvstore.rpc.options import ChannelOptions
-from kvstore.rpc.wire.deadlines import NO_BUCKET
-from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
 from kvstore.rpc.wire.metadata import size_of
 from kvstore.rpc.wire.session import Flusher
 
@@ -55,6 +49,13 @@ FRAME_BYTES: Final = 16 * 1024
 
 @final
 class ClientSession(ClientSending[Stream]):
+    """One connection, built on two base classes.
+
+    `Session` owns the socket and keepalive: `write`, `schedule_flush`, `close` and `pong`.
+    `ClientSending` owns libnghttp2's `connection`, the open `streams`, and their flow control: `blocked_writers`,
+    `unacknowledged_bytes`, and whether any stream was reset.
+    """
+
     def __init__(
         self,
         flusher: Flusher,
@@ -84,14 +85,12 @@ class ClientSession(ClientSending[Stream]):
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
         self._peer_header_bytes_max = HEADER_BYTES_MAX
         self._goaway_text = ""  # the text of the peer's GOAWAY
-        # The last valid response headers and trailers. Most responses repeat them, so their validation can be skipped.
-        self._known_headers: Headers = ()
-        self._known_trailers: Headers = ()
-        self._known_status: Status = NO_TRAILERS
+
+        responses = ResponseReader(self, self._probe, options.metadata_bytes_max)
         self._handlers: dict[type[nghttp2.Event], Callable[[Any], None]] = {
-            ResponseReceived: self._on_response,
-            DataReceived: self._on_data,
-            TrailersReceived: self._on_trailers,
+            ResponseReceived: responses.on_response,
+            DataReceived: responses.on_data,
+            TrailersReceived: responses.on_trailers,
             StreamClosed: self._on_closed,
             SettingsReceived: self._on_settings,
             GoAwayReceived: self._on_goaway,
@@ -101,7 +100,7 @@ class ClientSession(ClientSending[Stream]):
 
     # For the connector
 
-    def open(self, stream: Stream) -> bool:
+    def take_call(self, stream: Stream) -> bool:
         """Start a call, or fail it if its metadata is too large. Return False if the connection takes no more calls."""
         head = stream.request_headers()
         if stream.metadata_headers and stream.headers_exceed(self._peer_header_bytes_max):
@@ -118,16 +117,16 @@ class ClientSession(ClientSending[Stream]):
         stream.session = self
         stream.stream_id = stream_id
 
-        body = stream.body
+        body = stream.unary_request
         if body is not None:
             stream.is_half_closed = True
-            nghttp2.message(self.connection, stream_id, body)
+            nghttp2.send_last_data(self.connection, stream_id, body)
         elif stream.is_half_closed:
-            nghttp2.end(self.connection, stream_id)
+            nghttp2.half_close(self.connection, stream_id)
         if not self.is_flush_scheduled:
             self.flusher.schedule_flush(self)
 
-        probe = self._probe
+        probe = self._probe  # updated without a method call, since this runs for every request
         probe.has_new_call = True
         if probe.timer is None and self._options.probe_ms:
             probe.start_timer()
@@ -150,7 +149,7 @@ class ClientSession(ClientSending[Stream]):
             self.shut_down_direct_connection()
         self._on_retired(self)
 
-    # For Session
+    # Called by the base class Session
 
     def receive(self, data: bytes) -> None:
         connection = self.connection
@@ -167,12 +166,13 @@ class ClientSession(ClientSending[Stream]):
     def send_all(self) -> None:
         connection = self.connection
         try:
-            has_room = not self.is_socket_full
-            while has_room:
+            while not self.is_socket_full:
                 data = connection.data_to_send(WRITE_BYTES)
                 if not data:
                     break
-                has_room = self.write(data) and len(data) == WRITE_BYTES
+                has_room = self.write(data)
+                if not has_room or len(data) != WRITE_BYTES:  # a short piece is the last one
+                    break
         except nghttp2.NGH2Error as error:
             self.fail(str(error))
             return
@@ -183,7 +183,12 @@ class ClientSession(ClientSending[Stream]):
         # Sending can produce events, for example when the last frame closes a stream. Handle them here, because there
         # may never be another read.
         self._dispatch()
-        self._after_flush()
+        if self.is_closed:
+            return
+        if self.blocked_writers:
+            self._wake_writers()
+        if self._has_reset and not self.is_draining:
+            self._drain_if_window_leaked()
 
     def ping(self, opaque: bytes) -> None:
         with suppress(nghttp2.NGH2Error):  # the connection is closing
@@ -206,18 +211,13 @@ class ClientSession(ClientSending[Stream]):
             if handler is not None:
                 handler(event)
 
-    def _after_flush(self) -> None:
-        """Wake the writers that have room again, and drain the connection if resets have shrunk its window."""
-        if self.is_closed:
-            return
-        if self.blocked_writers:
-            writable = [stream_id for stream_id in self.blocked_writers if not self.is_full(stream_id)]
-            for stream_id in writable:
-                wake_writers = self.blocked_writers.pop(stream_id)
-                wake_writers()
+    def _wake_writers(self) -> None:
+        writable = [stream_id for stream_id in self.blocked_writers if not self.is_full(stream_id)]
+        for stream_id in writable:
+            wake = self.blocked_writers.pop(stream_id)
+            wake()
 
-        if not self._has_reset or self.is_draining:
-            return
+    def _drain_if_window_leaked(self) -> None:
         if not self.unacknowledged_bytes and self.connection.local_window_size < self._window_min:
             self.has_leaked_window = True
             self.drain()
@@ -241,121 +241,26 @@ class ClientSession(ClientSending[Stream]):
 
     # Events
 
-    def _on_response(self, event: ResponseReceived) -> None:
-        stream = self.streams.get(event.stream_id)
-        if stream is None:
-            return
-        headers = event.headers
-        if event.end_stream:
-            # A trailers-only response. Without a gRPC status, as from a proxy, the HTTP status decides.
-            status = status_of_trailers(headers) or status_of_bad_headers(headers) or NO_TRAILERS
-            self._finish(stream, status, headers)
-        elif headers == self._known_headers:
-            stream.on_headers(headers, IDENTITY)
-        else:
-            self._accept_or_refuse_headers(stream, headers)
-
-    def _accept_or_refuse_headers(self, stream: Stream, headers: Headers) -> None:
-        failure = status_of_bad_headers(headers)
-        size = size_of(headers)
-        encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
-        if failure is not None:
-            stream.reset_and_end(*failure)
-        elif size > self._options.metadata_bytes_max:
-            stream.reset_and_end(*self._metadata_too_large(size))
-        elif encoding is None:
-            stream.reset_and_end(Code.INTERNAL, "the server used an unsupported compression")
-        else:
-            if encoding == IDENTITY:
-                self._known_headers = headers
-            stream.on_headers(headers, encoding)
-
-    def _metadata_too_large(self, size: int) -> Status:
-        text = f"received metadata size exceeds limit ({size} vs. {self._options.metadata_bytes_max})"
-        return Code.RESOURCE_EXHAUSTED, text
-
-    def _on_data(self, event: DataReceived) -> None:
-        data = event.data
-        size = len(data)
-        stream = self.streams.get(event.stream_id)
-        self.unacknowledged_bytes += size
-        self._probe.pings_without_data = 0
-        if stream is None:
-            self.acknowledge(size, event.stream_id)
-            return
-
-        try:
-            consumed = stream.on_data(data)
-        except KvError as error:
-            self.acknowledge(size, event.stream_id)
-            stream.fail(error)
-            return
-        if consumed:
-            self.unacknowledged_bytes -= consumed
-            nghttp2.acknowledge(self.connection, event.stream_id, consumed)
-        if event.end_stream and event.stream_id in self.streams:
-            self._finish(stream, NO_TRAILERS, headers=())
-
-    def _on_trailers(self, event: TrailersReceived) -> None:
-        stream = self.streams.get(event.stream_id)
-        if stream is None:
-            return
-        headers = event.headers
-        if headers == self._known_trailers:
-            self._finish(stream, self._known_status, headers)
-            return
-
-        status = status_of_trailers(headers) or NO_TRAILERS
-        size = size_of(headers)
-        if size > self._options.metadata_bytes_max:
-            self._finish(stream, self._metadata_too_large(size), headers=())
-            return
-        self._known_trailers = headers
-        self._known_status = status
-        self._finish(stream, status, headers)
-
-    def _finish(self, stream: Stream, status: Status, headers: Headers) -> None:
-        """Finish a call that the server has completed, and stop sending on it."""
-        if not stream.is_half_closed or self.connection.queued_body_size(stream.stream_id):
-            self.reset(stream.stream_id, ErrorCode.NO_ERROR)
-        else:
-            del self.streams[stream.stream_id]
-
-        deframer = stream.deframer
-        if deframer is not None and not deframer.is_between_messages:
-            code, _ = status
-            if code is OK:
-                status = (Code.INTERNAL, "the server ended the call within a message")
-        stream.on_trailers(status, headers)
-
     def _on_closed(self, event: StreamClosed) -> None:
         stream = self.streams.pop(event.stream_id, None)
         if stream is not None:
-            self._retry_or_fail(stream, event)
+            self._on_closed_without_status(stream, event)
         if self.is_draining and not self.streams:
             self.close("drained")
 
-    def _retry_or_fail(self, stream: Stream, event: StreamClosed) -> None:
-        """Handle a stream that was closed without a status."""
+    def _on_closed_without_status(self, stream: Stream, event: StreamClosed) -> None:
         can_send = event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
-        is_retried = event.error_code == ErrorCode.REFUSED_STREAM and can_send and stream.may_retry
-        self._forget(stream.stream_id)
-        if is_retried:
-            stream.retry()
-            return
+        is_unprocessed = event.error_code == ErrorCode.REFUSED_STREAM and can_send
+        is_overdue = stream.has_deadline and stream.deadline <= self._loop.time()
+        self._retry_or_fail(stream, status_of_closed(event, is_overdue=is_overdue), is_unprocessed=is_unprocessed)
 
-        code, details = status_of_reset(event.error_code) if event.error_code else NO_TRAILERS
-        if event.local_error is not None:
-            details = str(event.local_error)
-            # The library reports oversized headers in the text of its error.
-            if "header" in details and "exceeds" in details:
-                code = Code.RESOURCE_EXHAUSTED
-        has_deadline = stream.deadline_bucket != NO_BUCKET
-        is_overdue = has_deadline and stream.deadline <= self._loop.time()
-        # A server may cancel a stream whose deadline has passed before our own timer has fired.
-        if code is Code.CANCELLED and is_overdue:
-            code, details = DEADLINE
-        stream.end(code, details)
+    def _retry_or_fail(self, stream: Stream, failure: Status, *, is_unprocessed: bool) -> None:
+        should_retry = is_unprocessed and stream.may_retry
+        self._forget(stream.stream_id)  # erases the record of sent requests, which `may_retry` reads
+        if should_retry:
+            stream.retry()
+        else:
+            stream.end(*failure)
 
     def _on_settings(self, event: SettingsReceived) -> None:
         self.streams_max = event.settings.get(STREAMS_SETTING, self.streams_max)
@@ -379,15 +284,8 @@ class ClientSession(ClientSending[Stream]):
             if stream is None:
                 continue  # another stream's callback has cancelled this stream in the meantime
             nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
-            is_retried = stream.may_retry
-            self._forget(stream_id)
-            if is_retried:
-                stream.retry()
-            else:
-                stream.end(
-                    Code.UNAVAILABLE,
-                    self._goaway_text or "the server is closing the connection and did not process the call",
-                )
+            details = self._goaway_text or "the server is closing the connection and did not process the call"
+            self._retry_or_fail(stream, (Code.UNAVAILABLE, details), is_unprocessed=True)
         self.drain()
 
     def _on_pong(self, event: PingAcknowledged) -> None:

@@ -3,7 +3,7 @@
 from typing import Final, TypeAlias
 
 from kvstore.errors import Code
-from kvstore.rpc.client.nghttp2 import ErrorCode, Headers
+from kvstore.rpc.client.nghttp2 import ErrorCode, Headers, StreamClosed
 from kvstore.rpc.wire.metadata import CONTENT_TYPE, decode_message
 
 Status: TypeAlias = tuple[Code, str]  # the status code of a call, and its details
@@ -61,6 +61,20 @@ def status_of_reset(code: int) -> Status:
         name = "unknown"
     status = _OF_RESET.get(code, Code.INTERNAL)
     return status, f"Received RST_STREAM with error code {code} ({name})"
+
+
+def status_of_closed(event: StreamClosed, *, is_overdue: bool) -> Status:
+    """Return the status of a call whose stream was closed without trailers."""
+    code, details = status_of_reset(event.error_code) if event.error_code else NO_TRAILERS
+    if event.local_error is not None:
+        details = str(event.local_error)
+        # The library reports oversized headers in the text of its error.
+        if "header" in details and "exceeds" in details:
+            code = Code.RESOURCE_EXHAUSTED
+    # A server may cancel a stream whose deadline has passed before our own timer has fired.
+    if code is Code.CANCELLED and is_overdue:
+        return DEADLINE
+    return code, details
 
 
 def status_of_bad_headers(headers: Headers) -> Status | None:

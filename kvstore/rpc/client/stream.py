@@ -14,7 +14,6 @@ own future, and all of these are resolved together.
 import asyncio
 import functools
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
@@ -22,23 +21,22 @@ from typing import Any, Final, final
 from kvstore.errors import Code, KvError
 from kvstore.rpc.client.nghttp2 import ErrorCode, Headers
 from kvstore.rpc.client.sending import ClientSending
-from kvstore.rpc.client.status import DEADLINE, NO_MESSAGE, TWO_MESSAGES, Status
+from kvstore.rpc.client.status import DEADLINE, Status
 from kvstore.rpc.lazy_log import LazyLogger
 from kvstore.rpc.wire import framing, metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET, Deadlines
-from kvstore.rpc.wire.framing import IDENTITY, PREFIX_BYTES, Deframer
+from kvstore.rpc.wire.framing import IDENTITY, Deframer
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, size_of
 
 log = LazyLogger(__name__)
 
 FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
-TAKEN_BYTES_MAX: Final = 64 * 1024  # bytes that the caller may read before they are acknowledged to the peer
 TIMEOUT_BYTES_MAX: Final = 64  # an upper bound on the size of the grpc-timeout header
 OK: Final = Code.OK  # a constant, because looking up a member of an enum is slow
 
 # Cached, because callers nearly always use the same few timeouts.
-encode_timeout: Final = functools.lru_cache(maxsize=256)(metadata.encode_timeout)
+cached_encode_timeout: Final = functools.lru_cache(maxsize=256)(metadata.encode_timeout)
 
 
 @final
@@ -59,8 +57,9 @@ class Method:
 
 
 class Stream(ABC):
+    """What all calls share. The subclasses `UnaryResponse` and `ResponseStream` receive the messages."""
+
     __slots__ = (
-        "body",
         "callbacks",
         "code",
         "deadline",
@@ -84,6 +83,7 @@ class Stream(ABC):
         "stream_id",
         "timeout",
         "trailers",
+        "unary_request",
         "waiters",
     )
 
@@ -92,31 +92,50 @@ class Stream(ABC):
     ) -> None:
         """With `wait_for_ready`, the call keeps waiting after a failed connection attempt instead of failing."""
         self.method = method
-        self.timeout = timeout
+
+        # The request
         self.metadata_headers = metadata_headers
-        self.fails_fast = not wait_for_ready
         self.request_encoding = compression
-        self.body: bytes | None = None  # the framed request, if the call has a single request
+        self.unary_request: bytes | None = None  # already framed; None if the call streams its requests
+        self.is_half_closed = False  # the client has finished sending
+
+        # The deadline
+        self.timeout = timeout
+        self.deadline = 0.0
+        self.deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
+
+        # The connection
         self.session: ClientSending[Stream] | None = None  # None while the call waits for a connection
         self.stream_id = 0
-        self.deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
-        self.deadline = 0.0
-        self.response_headers: Headers | None = None
-        self.trailers: Headers = ()
-        self.code: Code | None = None  # the final status code; None until the caller can see it
-        self.details = ""
-        self.is_transfer_done = False  # nothing more is sent or received
-        self.is_half_closed = False  # the client has finished sending
-        self.is_locally_cancelled = False
+        self.fails_fast = not wait_for_ready
         self.has_waited = False  # the call was queued or retried, so a part of its timeout is used up
         self.has_retried = False
+
+        # The response
+        self.response_headers: Headers | None = None
         self.response_encoding = IDENTITY
+        self.trailers: Headers = ()
+
+        # The outcome
+        self.is_transfer_done = False  # nothing more is sent or received
+        self.code: Code | None = None  # the final status code; None until the caller can see it
+        self.details = ""
+        self.is_locally_cancelled = False
+
         # The following are created on first use, because most calls need few of them.
         self.deframer: Deframer | None = None
         self.waiters: list[asyncio.Future[None]] | None = None
         self.header_waiters: list[asyncio.Future[None]] | None = None
         self.callbacks: list[Callable[[], None]] | None = None  # called when the call finishes
         self.sender_task: asyncio.Task[None] | None = None  # the task that sends what the caller's iterator yields
+
+    @property
+    def is_finished(self) -> bool:
+        return self.code is not None
+
+    @property
+    def has_deadline(self) -> bool:
+        return self.deadline_bucket != NO_BUCKET
 
     # For the caller's side
 
@@ -149,7 +168,7 @@ class Stream(ABC):
         return future
 
     def cancel(self, details: str = LOCALLY_CANCELLED) -> bool:
-        if self.code is not None:
+        if self.is_finished:
             return False
         self.is_locally_cancelled = True
         self.reset_and_end(Code.CANCELLED, details)
@@ -233,7 +252,7 @@ class Stream(ABC):
             seconds_left = max(self.deadline - self.method.loop.time(), 0.001)
             encoded = metadata.encode_timeout(seconds_left)  # bypasses the cache, since this value will not recur
         else:
-            encoded = encode_timeout(timeout)
+            encoded = cached_encode_timeout(timeout)
         return [*self.method.fixed_headers, (b"grpc-timeout", encoded), *self.metadata_headers]
 
     def headers_exceed(self, bytes_max: int) -> bool:
@@ -246,9 +265,10 @@ class Stream(ABC):
     def retry(self) -> None:
         """Restart a call that the server refused without processing it."""
         self.session = None
-        self.has_retried = self.has_waited = True
-        if self.body is not None:
-            self.is_half_closed = False
+        self.has_retried = True
+        self.has_waited = True
+        if self.unary_request is not None:
+            self.is_half_closed = False  # the request is sent again
         self.method.start_call(self)
 
     @property
@@ -256,7 +276,7 @@ class Stream(ABC):
         """Whether the call may be restarted: it has no response yet, and the whole request can be replayed."""
         if self.has_retried or self.response_headers is not None:
             return False
-        if self.body is not None or self.session is None:
+        if self.unary_request is not None or self.session is None:
             return True
         return not self.session.has_sent(self.stream_id)
 
@@ -285,7 +305,7 @@ class Stream(ABC):
         waiters = self.waiters
         if waiters is not None:
             self.waiters = None
-            for waiter in waiters:
+            for waiter in waiters:  # `_resolve_all`, inlined because this runs for every call
                 if not waiter.done():
                     waiter.set_result(None)
 
@@ -300,7 +320,7 @@ class Stream(ABC):
 
     def reset_and_end(self, code: Code, details: str) -> None:
         """Fail the call locally and reset its stream."""
-        if self.code is not None:
+        if self.is_finished:
             return
         if self.session is not None:
             self.session.reset(self.stream_id, ErrorCode.CANCEL)
@@ -342,162 +362,3 @@ def _resolve_all(waiters: "list[asyncio.Future[None]]") -> None:
     for waiter in waiters:
         if not waiter.done():
             waiter.set_result(None)
-
-
-@final
-class UnaryResponse(Stream):
-    """A stream with one response message. Received data is acknowledged immediately."""
-
-    __slots__ = ("_wakes_early", "message", "response")
-
-    def __init__(
-        self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
-    ) -> None:
-        # The base class is named directly, because `super()` is slow before Python 3.12.
-        Stream.__init__(self, method, timeout, metadata_headers, wait_for_ready, compression)
-        self.message: bytes | None = None
-        self.response: Any = None
-        self._wakes_early = False
-
-    def start_with_wakeup(self, request: Any, timeout: float, wake_seconds: float) -> None:
-        """Send a request. If the call is still running after `wake_seconds`, wake its waiters without failing it.
-
-        A single timer is set to `wake_seconds` first, and then reused for `timeout`.
-        """
-        method = self.method
-        now = method.loop.time()
-        self.deadline = now + timeout
-        self.body = self.frame_or_fail(request)
-        if self.body is not None:
-            self._wakes_early = wake_seconds < timeout
-            self.deadline_bucket = method.deadlines.add(self, now + wake_seconds)
-            method.start_call(self)
-
-    def expire(self) -> None:
-        if self._wakes_early and self.code is None:
-            self._wakes_early = False
-            self.deadline_bucket = self.method.deadlines.add(self, self.deadline)
-            self.wake()
-        else:
-            self.reset_and_end(*DEADLINE)
-
-    def on_data(self, data: bytes) -> int:
-        size = len(data)
-        # Nearly all responses are one uncompressed message in one frame. Its prefix is a compression flag (one byte)
-        # and a big-endian length (four bytes), and is parsed inline for speed.
-        is_first_frame = self.message is None and self.deframer is None
-        if is_first_frame and size >= PREFIX_BYTES and data[0] == 0:
-            message_bytes = data[1] << 24 | data[2] << 16 | data[3] << 8 | data[4]
-            if message_bytes == size - PREFIX_BYTES and message_bytes <= self.method.receive_bytes_max:
-                self.message = data[PREFIX_BYTES:]
-                return size
-
-        for message in self._deframe(data):
-            if self.message is not None:
-                raise KvError(*TWO_MESSAGES)
-            self.message = message
-        return size
-
-    def on_trailers(self, status: Status, headers: Headers) -> None:
-        code, details = status
-        if code is OK:
-            message = self.message
-            if message is None:
-                self.end(*NO_MESSAGE, headers)
-                return
-            deserialize = self.method.deserialize
-            if deserialize is None:
-                self.response = message
-            else:
-                try:
-                    self.response = deserialize(message)
-                except Exception:
-                    log.exception("response deserializer failed", method=self.method.path)
-                    code = Code.INTERNAL
-                    details = "Exception deserializing response!"
-        self.end(code, details, headers)
-
-
-@final
-class ResponseStream(Stream):
-    """A stream of response messages, which count against the flow-control window until the caller reads them.
-
-    While the inbox is empty, the bytes of a partial message are acknowledged immediately. Without that exception, a
-    message larger than the window could never arrive.
-    """
-
-    __slots__ = ("inbox", "partial_bytes", "pending_status", "taken_bytes")
-
-    def __init__(
-        self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
-    ) -> None:
-        super().__init__(method, timeout, metadata_headers, wait_for_ready, compression)
-        self.inbox: deque[tuple[bytes, int]] = deque()  # messages, with the bytes to acknowledge for each
-        self.partial_bytes = 0  # unacknowledged bytes of the incomplete message
-        self.taken_bytes = 0  # unacknowledged bytes of messages that have been read
-        self.pending_status: tuple[Status, Headers] | None = None  # held back until all messages are read
-
-    def on_data(self, data: bytes) -> int:
-        size = len(data)
-        messages = self._deframe(data)
-        if not messages:
-            if not self.inbox:
-                return size
-            self.partial_bytes += size
-            return 0
-
-        unacknowledged_bytes = self.partial_bytes + size
-        self.partial_bytes = 0
-        inbox = self.inbox
-        # All of these bytes are acknowledged when the last of the messages is read.
-        for message in messages[:-1]:
-            inbox.append((message, 0))
-        inbox.append((messages[-1], unacknowledged_bytes))
-        self.wake()
-        return 0
-
-    def on_trailers(self, status: Status, headers: Headers) -> None:
-        # The status is normally held back until the caller has read all messages. An expired deadline is reported at
-        # once and drops the unread messages, as it would if our own timer had fired before the server's.
-        code, _ = status
-        has_expired = self.deadline_bucket != NO_BUCKET and code is Code.DEADLINE_EXCEEDED
-        if has_expired or not self.inbox:
-            self.end(*status, headers)
-            return
-        self.pending_status = (status, headers)
-        self._stop_transfer()
-        self.wake()  # wakes the waiting writers
-
-    def take(self) -> bytes:
-        """Remove and return the oldest message. The inbox must not be empty.
-
-        This reopens the flow-control window. After the last message, it reports a status that was held back.
-        """
-        message, size = self.inbox.popleft()
-        self.taken_bytes += size
-        if not self.inbox:
-            self.taken_bytes += self.partial_bytes
-            self.partial_bytes = 0
-            self._acknowledge_taken()
-            if self.pending_status is not None:
-                status, headers = self.pending_status
-                self.end(*status, headers)
-        elif self.taken_bytes >= TAKEN_BYTES_MAX:
-            self._acknowledge_taken()
-        return message
-
-    def end(self, code: Code, details: str, trailers: Headers = ()) -> None:
-        """Drop the unread messages, acknowledge their bytes, and report the status."""
-        if self.code is None and (self.inbox or self.partial_bytes or self.taken_bytes):
-            self.taken_bytes += self.partial_bytes + sum([size for _, size in self.inbox])
-            self.partial_bytes = 0
-            self.inbox.clear()
-            self._acknowledge_taken()
-        super().end(code, details, trailers)
-
-    def _acknowledge_taken(self) -> None:
-        """Acknowledge the bytes that have been read, so that the server may send more."""
-        taken = self.taken_bytes
-        self.taken_bytes = 0
-        if taken and self.session is not None:
-            self.session.acknowledge(taken, self.stream_id)

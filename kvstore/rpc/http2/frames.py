@@ -32,6 +32,7 @@ PAYLOAD_BYTES_MAX: Final = 16_384  # the frame size that every peer accepts, and
 UINT31_MAX: Final = 2**31 - 1  # the largest stream ID and window size
 INITIAL_WINDOW: Final = 65_535  # the size of a flow-control window until the peer changes it
 CONNECTION_ID: Final = 0  # the stream ID of frames that concern the whole connection
+NO_STREAM: Final = 0  # lower than the ID of every stream
 
 
 class Setting(IntEnum):

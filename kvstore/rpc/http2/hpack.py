@@ -16,10 +16,10 @@ An integer whose bits are all set continues in the following bytes, seven bits a
 
 from typing import Final, final
 
-from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_FAIL, HUFFMAN_TABLE
 from hpack.table import HeaderTable
 
 from kvstore.rpc.http2.frames import Reason, Violation
+from kvstore.rpc.http2.huffman import decode_huffman
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers
 
 TABLE_BYTES_MAX: Final = 4096  # the default size of the dynamic table, which we do not change
@@ -58,7 +58,6 @@ _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexe
 _FIRST_DYNAMIC_INDEX: Final = len(_STATIC)
 _INDEX_BY_HEADER: Final = {header: index for index, header in enumerate(_STATIC)}
 _INDEX_BY_NAME: Final = {name: index for index, (name, _) in enumerate(_STATIC)}
-_HUFFMAN_STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches `_huffman_step`; at most 65,536 entries
 
 
 def encode(headers: Headers) -> bytes:
@@ -92,38 +91,6 @@ def _invalid(what: str) -> Violation:
     return Violation(f"a header block has {what}", Reason.COMPRESSION_ERROR)
 
 
-def decode_huffman(coded: bytes) -> bytes:
-    """Decode a Huffman-coded string, one byte at a time. Raises Violation."""
-    state = 0  # kept multiplied by 256, so that adding a byte gives the cache key
-    may_end = True
-    parts = []
-    for byte in coded:
-        key = state + byte
-        state, part, may_end = _HUFFMAN_STEPS[key] if key in _HUFFMAN_STEPS else _huffman_step(key)
-        parts.append(part)
-    if not may_end:
-        raise _invalid("a Huffman code that is cut off")
-    return b"".join(parts)
-
-
-def _huffman_step(key: int) -> tuple[int, bytes, bool]:
-    """Decode one byte with hpack's state machine, which reads four bits per step, and cache the result.
-
-    `key` is state * 256 + byte. Returns the next state * 256, the decoded bytes, and whether the string may end here.
-    """
-    state = key >> 8
-    flags = 0
-    part = b""
-    for bits in (key >> 4 & 15, key & 15):
-        state, flags, symbol = HUFFMAN_TABLE[state * 16 + bits]
-        if flags & HUFFMAN_FAIL:
-            raise _invalid("an invalid Huffman code")
-        if flags & HUFFMAN_EMIT_SYMBOL:
-            part += bytes([symbol])
-    step = _HUFFMAN_STEPS[key] = (state << 8, part, bool(flags & HUFFMAN_COMPLETE))
-    return step
-
-
 @final
 class Decoder:
     """Decodes the header blocks of one connection, which must be passed in order."""
@@ -133,7 +100,7 @@ class Decoder:
         self._table = list(_STATIC)  # the static table, followed by the dynamic table
         self._table_bytes = 0  # the size of the dynamic table
         self._table_bytes_max = TABLE_BYTES_MAX
-        self._offset = 0  # the position in the block that is being read
+        self._offset = 0  # the cursor of the `_read_*` methods within one instruction
         # The last long string is cached, because some clients resend their token in every call.
         self._long_encoded = b""
         self._long_decoded = b""
@@ -148,22 +115,27 @@ class Decoder:
         try:
             while offset < end:
                 first_byte = block[offset]
-                if _INDEXED < first_byte < _INDEXED_END:  # an index that fits into one byte
-                    headers.append(table[first_byte - _INDEXED])
+                is_small_index = _INDEXED < first_byte < _INDEXED_END
+                if is_small_index:
+                    headers.append(table[first_byte & _INDEXED_MASK])
                     offset += 1
-                elif len(headers) > HEADERS_MAX:
+                    continue
+
+                if len(headers) > HEADERS_MAX:  # the block is refused below, so skip the costlier instructions
                     break
-                elif _INSERTED < first_byte < _INSERTED_END and _HUFFMAN < block[offset + 1] < _SHORT_HUFFMAN_END:
-                    # An indexed name with a short Huffman-coded value, such as a timeout.
+
+                inserts_known_name = _INSERTED < first_byte < _INSERTED_END
+                inserts_short_value = inserts_known_name and _HUFFMAN < block[offset + 1] < _SHORT_HUFFMAN_END
+                if inserts_short_value:  # such as a timeout
+                    name, _ = table[first_byte & _INSERTED_MASK]
+                    size = block[offset + 1] & _LENGTH_MASK
                     start = offset + 2
-                    size = block[offset + 1] - _HUFFMAN
                     offset = start + size
-                    name, _ = table[first_byte - _INSERTED]
-                    self._insert((name, decode_huffman(block[start:offset])), headers)
+                    header = (name, decode_huffman(block[start:offset]))
+                    headers.append(header)
+                    self._insert(header)
                 else:
-                    self._offset = offset
-                    self._read_instruction(block, first_byte, headers)
-                    offset = self._offset
+                    offset = self._read_instruction(block, offset, headers)
         except IndexError:
             raise _invalid("no end, or an index beyond the table") from None
 
@@ -173,14 +145,18 @@ class Decoder:
             raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
         return headers
 
-    def _read_instruction(self, block: bytes, first_byte: int, headers: list[Header]) -> None:
-        """Decode one instruction, whose kind is in the high bits of its first byte (RFC 7541 section 6)."""
+    def _read_instruction(self, block: bytes, offset: int, headers: list[Header]) -> int:
+        """Decode any one instruction, append its header if it has one, and return the offset of the next."""
+        self._offset = offset
+        first_byte = block[offset]
         if first_byte == _INDEXED:
             raise _invalid("the index 0")
         if first_byte & _INDEXED:
             headers.append(self._table[self._read_integer(block, _INDEXED_MASK)])
         elif first_byte & _INSERTED:
-            self._insert(self._read_literal(block, _INSERTED_MASK), headers)
+            header = self._read_literal(block, _INSERTED_MASK)
+            headers.append(header)
+            self._insert(header)
         elif first_byte & _RESIZE:
             self._table_bytes_max = self._read_integer(block, _RESIZE_MASK)
             is_late = len(headers) > 0 or self._offset > _RESIZE_OFFSET_MAX
@@ -189,10 +165,10 @@ class Decoder:
             self._on_table_changed()
         else:  # a literal that is not added to the table
             headers.append(self._read_literal(block, _LITERAL_MASK))
+        return self._offset
 
-    def _insert(self, header: Header, headers: list[Header]) -> None:
-        """Append the header to `headers`, and make it the newest entry of the dynamic table."""
-        headers.append(header)
+    def _insert(self, header: Header) -> None:
+        """Make the header the newest entry of the dynamic table."""
         self._table.insert(_FIRST_DYNAMIC_INDEX, header)
         name, value = header
         self._table_bytes += len(name) + len(value) + ENTRY_BYTES
@@ -217,7 +193,8 @@ class Decoder:
         self._offset += size
         if not is_huffman_coded:
             return raw
-        if not _LONG_BYTES <= size <= TABLE_BYTES_MAX:
+        is_worth_caching = _LONG_BYTES <= size <= TABLE_BYTES_MAX
+        if not is_worth_caching:
             return decode_huffman(raw)
         if raw != self._long_encoded:
             self._long_decoded = decode_huffman(raw)

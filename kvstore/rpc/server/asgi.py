@@ -111,7 +111,7 @@ class AsgiStream(ServerStream):
         self._is_ended = True
         session = self._session
         if session is not None:
-            session.connection.reset(self._stream_id, code)
+            session.connection.streams.reset(self._stream_id, code)
             session.schedule_flush()
 
     # The application

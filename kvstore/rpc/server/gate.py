@@ -260,8 +260,8 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
 
 def _deliver_within_rate(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
     """Run the remaining checks on calls that have passed the rate limit, and pass them to the handler."""
-    if counts.seconds is not None:
-        record_duration = _start_measuring(counts.seconds)
+    if counts.durations is not None:
+        record_duration = _start_measuring(counts.durations)
         calls = [WatchedCall(call, record_duration) for call in calls]
     if gate.rules.watched is not None:
         calls = gate.rules.watched(gate.method, calls)

@@ -54,7 +54,7 @@ class GeneratedMethod:
 
     def __init__(self, gate: Gate, handler: Any, counts: Counts) -> None:
         self._path = gate.method
-        self._counts = counts.new(gate.method, _kind(handler))
+        self._counts = counts.add_method(gate.method, _kind(handler))
         self._gate = gate
         self._parse = handler.request_deserializer
         self._serialize = handler.response_serializer
@@ -78,9 +78,9 @@ class GeneratedMethod:
         return grpc.unary_unary_rpc_method_handler(self._serve_unary_timed)
 
     async def _serve_unary_timed(self, request: bytes, context: Any) -> bytes:
-        if self._counts.seconds is None:
+        if self._counts.durations is None:
             return await self._serve_unary(request, context)
-        with self._counts.seconds.time():
+        with self._counts.durations.time():
             return await self._serve_unary(request, context)
 
     async def _serve_unary(self, request: bytes, context: Any) -> bytes:
@@ -105,7 +105,7 @@ class GeneratedMethod:
         self._counts.started += 1
         unary_request = b""  # stays empty for a request stream, which is admitted before its first message
         if isinstance(request, bytes):
-            self._counts.received += 1
+            self._counts.received_messages += 1
             unary_request = request
 
         event = None
@@ -119,7 +119,7 @@ class GeneratedMethod:
                 parsed = self._parse(request) if isinstance(request, bytes) else self._parse_each(request)
                 async with aclosing(self._responses(parsed, context)) as responses:
                     async for response in responses:
-                        self._counts.sent += 1
+                        self._counts.sent_messages += 1
                         yield self._serialize(response)
         except Exception as error:
             await self._abort_with(context, error, event)
@@ -181,7 +181,7 @@ class GeneratedMethod:
 
     async def _parse_each(self, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
         async for request in requests:
-            self._counts.received += 1
+            self._counts.received_messages += 1
             yield self._parse(request)
 
     async def _unimplemented(self, _: Any, context: Any) -> NoReturn:

@@ -248,7 +248,7 @@ class GrpcioServer(RpcServer):
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
         gate = Gate(self, method)
-        collector = CallCollector(handler, gate, self.counts.new(method), self._unread)
+        collector = CallCollector(handler, gate, self.counts.add_method(method), self._unread)
         self.local.add_calls(method, handler, gate)
         self._add_fast_path(method, grpc.unary_unary_rpc_method_handler(collector.serve))
 

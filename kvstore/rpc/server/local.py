@@ -126,7 +126,7 @@ class LocalStream(_FromOrigin, Stream):
         if not self._is_ended:
             self._queue.extend(messages)
             self._backlog.add(sum(map(len, messages)))
-            self._counts.sent += len(messages)
+            self._counts.sent_messages += len(messages)
             self._changed.set()
             self._budget.enforce_ceiling()
 
@@ -179,7 +179,7 @@ class LocalStream(_FromOrigin, Stream):
             async for request in requests:
                 if self._is_ended:
                     return
-                self._counts.received += 1
+                self._counts.received_messages += 1
                 self._call_handler(self._handler.received, [request])
             self._call_handler(self._handler.half_closed)
         except KvError as error:
@@ -319,10 +319,10 @@ class LocalMethods:
         self.counts = counts or Counts()
 
     def add_calls(self, path: str, handler: CallHandler, gate: Gate) -> None:
-        self._methods[path] = LocalCalls(handler, gate, self.counts.new(path))
+        self._methods[path] = LocalCalls(handler, gate, self.counts.add_method(path))
 
     def add_stream(self, path: str, factory: StreamHandlerFactory, gate: Gate) -> LocalStreams:
-        streams = LocalStreams(factory, gate, self.counts.new(path, "bidi_stream"), self.counts.responses)
+        streams = LocalStreams(factory, gate, self.counts.add_method(path, "bidi_stream"), self.counts.responses)
         self._methods[path] = streams
         return streams
 

@@ -10,14 +10,15 @@ from kvstore.rpc.address import host_port
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.asgi import AsgiMethod
 from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
-from kvstore.rpc.server.counts import Counts
-from kvstore.rpc.server.fast_path import CallsMethod, FastPathStream, StreamMethod
+from kvstore.rpc.server.bidi_streams import FastPathStream, StreamMethod
+from kvstore.rpc.server.counts import Counts, Traffic
 from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.generated import UnknownMethods, WrappingRegistry
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.listener import Server
 from kvstore.rpc.server.local import LocalMethods
 from kvstore.rpc.server.sockets import bound_url, can_listen
+from kvstore.rpc.server.unary_calls import UnaryMethod
 
 
 @final
@@ -27,22 +28,28 @@ class NativeServer(RpcServer):
         self._server = Server(options)
         self._shared = self._server.shared
         self._unknown = UnknownMethods()
-        self.counts = Counts(measured=options.measure_calls, responses=options.responses, uploads=options.uploads)
-        self.counts.received_bytes = lambda: self._shared.flusher.received_bytes
-        self.counts.sent_bytes = lambda: self._shared.flusher.sent_bytes
-        self.counts.versions = self._shared.versions
+        self.counts = Counts(
+            measured=options.measure_calls,
+            responses=options.responses,
+            uploads=options.uploads,
+            read_traffic=self._read_traffic,
+        )
         self.local = LocalMethods(self.counts)
+
+    def _read_traffic(self) -> Traffic:
+        flusher = self._shared.flusher
+        return Traffic(flusher.received_bytes, flusher.sent_bytes, self._shared.versions())
 
     def add_calls(self, method: str, handler: CallHandler) -> None:
         self._unknown.add(method)
         gate = Gate(self, method)
-        self._server.add_method(method, CallsMethod(self._shared, handler, gate, self.counts.new(method)))
+        self._server.add_method(method, UnaryMethod(self._shared, handler, gate, self.counts.add_method(method)))
         self.local.add_calls(method, handler, gate)
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
         self._unknown.add(method)
         gate = Gate(self, method)
-        counts = self.counts.new(method, "bidi_stream")
+        counts = self.counts.add_method(method, "bidi_stream")
         self._server.add_method(method, StreamMethod(factory, self._options.receive_bytes_max, gate, counts))
         self.local.add_stream(method, factory, gate)
 

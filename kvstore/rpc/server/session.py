@@ -178,7 +178,7 @@ class ServerSession(Session):
                 self.close(str(violation))
             return
 
-        if self.connection.closed_streams:
+        if self.connection.streams.closed:
             self._close_streams()
         if self.outbox.has_more or self.connection.is_finished:
             self.schedule_flush()
@@ -198,7 +198,7 @@ class ServerSession(Session):
                 break
             has_room = self.write(connection.take_output())
 
-        if connection.closed_streams:
+        if connection.streams.closed:
             self._close_streams()
         if outbox.queued_bytes:
             # Enforce the limit on unread responses. Checking it when a call arrives is not enough, because calls that
@@ -220,8 +220,8 @@ class ServerSession(Session):
         self.connection.ping(opaque)
 
     def _close_streams(self) -> None:
-        closed = self.connection.closed_streams
-        self.connection.closed_streams = []
+        closed = self.connection.streams.closed
+        self.connection.streams.closed = []
         if self.uploads:
             for stream_id in closed:
                 self.set_upload_bytes(stream_id, size=0)
@@ -369,7 +369,7 @@ class ServerSession(Session):
         """
         if not self.unary_calls_open:
             self.write_now()
-            closed = self.connection.closed_streams
+            closed = self.connection.streams.closed
             is_only_closed_stream = len(closed) == 1 and closed[0] == stream_id
             if is_only_closed_stream and not self.outbox.has_more:
                 needs_flush = self._queue_watchers or self.connection.is_finished

@@ -61,7 +61,7 @@ def test_member_that_hears_from_no_peer_reaches_the_worst_health_score() -> None
     node = member()
     for tenth in range(400):
         node.tick(tenth / 10)
-    assert node.health_score == Config().health_max
+    assert node.view.health_score == Config().health_max
 
 
 def test_messages_from_and_about_non_members_are_ignored() -> None:

@@ -51,7 +51,7 @@ async def test_calls_fail_fast_after_a_refused_connection() -> None:
             assert error.details().startswith("failed to connect to all addresses")
             assert "Connection refused" in error.details()
             assert channel.get_state(try_to_connect=True) is State.TRANSIENT_FAILURE
-        assert channel._connector._failures == 1, "failing fast makes no attempts"
+        assert channel._connector._backoff.failures == 1, "failing fast makes no attempts"
         waiting = channel.unary_unary("/x")(b"", wait_for_ready=True, timeout=0.05)
         assert (await failure(waiting)).code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
@@ -61,13 +61,13 @@ async def test_channel_keeps_reconnecting_until_the_server_is_up() -> None:
     async with Channel(f"127.0.0.1:{port}", FAST) as channel:
         patient = channel.unary_unary("/x")(b"", wait_for_ready=True)
         assert (await failure(channel.unary_unary("/x")(b""))).code() is UNAVAILABLE
-        while channel._connector._failures < 3:
+        while channel._connector._backoff.failures < 3:
             assert channel.get_state() is State.TRANSIENT_FAILURE
             await asyncio.sleep(0)
         async with scripted(echo, port=port):
             assert await patient == b"/x"
             assert channel.get_state() is State.READY
-            assert channel._connector._failures == 0
+            assert channel._connector._backoff.failures == 0
 
 
 async def test_dial_cancelled_while_connecting_leaves_no_session(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,7 +99,7 @@ async def test_reconnect_backoff_grows_up_to_its_maximum() -> None:
         delays = []
         for _ in range(6):
             began = connector._loop.time()
-            connector._on_attempt_failed(began, OSError("no"), None)
+            connector._on_attempt_failed(began, OSError("no"))
             assert connector._retry_timer is not None
             delay = connector._retry_timer.when() - began
             delays.append(round(delay, 3))  # uvloop's timers have millisecond resolution
@@ -131,7 +131,7 @@ async def test_a_handshake_that_outlasts_the_first_attempt_gets_more_time(monkey
         await asyncio.sleep(0.12)
         await connect(*args, **options)
 
-    monkeypatch.setattr("kvstore.rpc.client.connector.connect", slowly)
+    monkeypatch.setattr("kvstore.rpc.client.dialer.connect", slowly)
     async with scripted(echo) as server, Channel(server.target, ChannelOptions(connect_timeout_ms=100)) as channel:
         assert await channel.unary_unary("/x")(b"", wait_for_ready=True, timeout=WAIT_SECONDS) == b"/x"
 
@@ -228,7 +228,7 @@ async def test_unread_messages_apply_backpressure_until_they_are_read() -> None:
         if path == "/flood":
             peer.connection.send_response(stream_id, HEAD)
             for number in range(count):
-                nghttp2.data(peer.connection, stream_id, framing.frame(bytes([number]) * 10_000))
+                nghttp2.send_data(peer.connection, stream_id, framing.frame(bytes([number]) * 10_000))
             peer.connection.send_trailers(stream_id, [(b"grpc-status", b"0")])
         else:
             echo(peer, stream_id, path)
@@ -250,8 +250,8 @@ async def test_a_message_larger_than_the_window_arrives(is_behind_another: bool)
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, HEAD)
         if is_behind_another:
-            nghttp2.data(peer.connection, stream_id, framing.frame(b"small"))
-        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 1_000_000))
+            nghttp2.send_data(peer.connection, stream_id, framing.frame(b"small"))
+        nghttp2.send_data(peer.connection, stream_id, framing.frame(b"x" * 1_000_000))
         peer.connection.send_trailers(stream_id, [(b"grpc-status", b"0")])
 
     async with scripted(script) as server, Channel(server.target, SMALL_WINDOWS) as channel:
@@ -270,9 +270,9 @@ async def test_cancelled_streams_release_their_flow_control_credit() -> None:
             echo(peer, stream_id, path)
             return
         peer.connection.send_response(stream_id, HEAD)
-        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
+        nghttp2.send_data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
         peer.flush()
-        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
+        nghttp2.send_data(peer.connection, stream_id, framing.frame(b"x" * 9_000))
 
     async with scripted(script) as server, Channel(server.target, SMALL_WINDOWS) as channel:
         for round_ in range(100):
@@ -299,7 +299,7 @@ async def test_a_connection_whose_window_has_shrunk_is_replaced() -> None:
             return
         peer.connection.send_response(stream_id, HEAD)
         peer.flush()
-        nghttp2.data(peer.connection, stream_id, framing.frame(b"x" * 16_000))
+        nghttp2.send_data(peer.connection, stream_id, framing.frame(b"x" * 16_000))
         frame = peer.connection.data_to_send()
         peer.transport.write(frame[:15_000])
         pieces.append(frame[15_000:])

@@ -36,7 +36,7 @@ def reset_with(code: int) -> Ending:
 
 def body_without_status(connection: Connection, stream_id: int) -> None:
     connection.send_response(stream_id, HEAD)
-    nghttp2.message(connection, stream_id, framing.frame(b"x"))
+    nghttp2.send_last_data(connection, stream_id, framing.frame(b"x"))
 
 
 @pytest.mark.parametrize(
@@ -223,7 +223,7 @@ async def test_calls_beyond_the_stream_limit_overflow_to_a_bounded_number_of_con
 async def test_garbage_collected_stream_is_cancelled() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, HEAD)
-        nghttp2.data(peer.connection, stream_id, framing.frame(b"x"))
+        nghttp2.send_data(peer.connection, stream_id, framing.frame(b"x"))
 
     async with scripted(script) as server, Channel(server.target, FAST) as channel:
         async for message in channel.unary_stream("/x")(b""):

@@ -74,7 +74,7 @@ class Served:
     def counts(self, path: str) -> tuple[str, int, int, int, dict[str, int]]:
         [found] = [one for one in self.server.counts.served() if one.path == path]
         codes = {code.name: count for code, count in found.codes.items() if count}
-        return found.kind, found.started, found.received, found.sent, codes
+        return found.kind, found.started, found.received_messages, found.sent_messages, codes
 
 
 @pytest.fixture(params=FRONTS)
@@ -165,13 +165,16 @@ async def test_calls_are_counted_by_client_api_version(monkeypatch: pytest.Monke
             if version == "3.5":
                 snapshot = rpc_pb2_grpc.MaintenanceStub(channel).Snapshot(pb.SnapshotRequest(), metadata=metadata)
                 assert len([one async for one in snapshot]) == 3
-            assert served.server.counts.versions()["unary", version if version == "3.5" else "unknown"] >= puts
+            assert (
+                served.server.counts.read_traffic().versions["unary", version if version == "3.5" else "unknown"]
+                >= puts
+            )
 
     await client("3.5", 3, 2)
     await client("3.5", 1, 0)
     await client("", 2, 1)
     await client('3.5"} 1', 1, 0)
-    assert dict(served.server.counts.versions()) == {
+    assert dict(served.server.counts.read_traffic().versions) == {
         ("unary", "3.5"): 4,
         ("stream", "3.5"): 4,
         ("unary", "unknown"): 3,
@@ -181,7 +184,7 @@ async def test_calls_are_counted_by_client_api_version(monkeypatch: pytest.Monke
         version = f"3.6.{number}"
         async with grpc.aio.insecure_channel(url.removeprefix("http://")) as channel:
             await channel.unary_unary(PUT)(b"x", metadata=[("client-api-version", version)])
-    found = served.server.counts.versions()
+    found = served.server.counts.read_traffic().versions
     assert found.total() == 4 + 4 + 3 + 1 + 5
     assert len({version for _, version in found}) == 3, "one more fits"
     await served.server.stop(0)
@@ -190,7 +193,7 @@ async def test_calls_are_counted_by_client_api_version(monkeypatch: pytest.Monke
 @pytest.mark.parametrize("front", FRONTS)
 async def test_unary_call_durations_are_measured_only_if_enabled(front: str) -> None:
     """Each call is measured once, including calls that fail and calls from inside the process."""
-    assert Served(front).server.counts.seconds == {}
+    assert Served(front).server.counts.durations == {}
     served = Served(front, measure_calls=True)
     [url] = await served.server.start(["http://127.0.0.1:0"])
     async with grpc.aio.insecure_channel(url.removeprefix("http://")) as channel:
@@ -202,7 +205,7 @@ async def test_unary_call_durations_are_measured_only_if_enabled(front: str) -> 
         [call] = served.held
         assert (call.text("a"), call.metadata["a"], call.cancelled) == ("b", "b", False)
         assert call.peer.startswith("ipv4:127.0.0.1:")
-        took = served.server.counts.seconds
+        took = served.server.counts.durations
         assert sum(took[PUT].counts) == 2
         call.reply(b"")
         call.reply(b"")

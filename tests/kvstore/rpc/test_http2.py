@@ -101,7 +101,7 @@ def test_responses_arrive_intact_while_windows_change_and_calls_are_cancelled(se
             own = [event for event in events if getattr(event, "stream_id", 0) == stream_id]
             assert b"".join(one.data for one in own if isinstance(one, ngh2.DataReceived)) == body, seed
             assert [one.headers for one in own if isinstance(one, ngh2.TrailersReceived)] == [OK], seed
-        assert sorted(server.connection.closed_streams) == list(server.heads), seed
+        assert sorted(server.connection.streams.closed) == list(server.heads), seed
         assert (server.outbox.queued_bytes, server.outbox.send_windows) == (0, {}), seed
 
 
@@ -223,7 +223,7 @@ def test_resets_at_a_sustainable_rate_do_not_close_the_connection():
     for stream_id in range(1, 4 * int(BURST_FRAMES_MAX), 2):
         server.now += 1 / FRAMES_PER_SECOND
         server.feed(headers(stream_id) + frame(RST, 0, stream_id, bytes(4)))
-    assert len(server.connection.closed_streams) == 2 * BURST_FRAMES_MAX
+    assert len(server.connection.streams.closed) == 2 * BURST_FRAMES_MAX
 
 
 def test_connection_is_closed_if_its_error_responses_are_not_read():

@@ -74,9 +74,9 @@ class Client(asyncio.Protocol):
         ]
         stream_id = nghttp2.open_stream(self.connection, head)
         if body:
-            nghttp2.data(self.connection, stream_id, body)
+            nghttp2.send_data(self.connection, stream_id, body)
         if end:
-            nghttp2.end(self.connection, stream_id)
+            nghttp2.half_close(self.connection, stream_id)
         self.flush()
         return stream_id
 
@@ -188,7 +188,7 @@ async def test_streaming_response_continues_until_the_client_resets_it(certifica
         watch = client.ask("POST", "/v3/watch", b'{"create_request":{}}', end=False)
         line = b'{"result":{"watch_id":"1"}}\n'
         await client.until(lambda: client.bodies.get(watch) == line)
-        nghttp2.data(client.connection, watch, b'{"create_request":{}}')
+        nghttp2.send_data(client.connection, watch, b'{"create_request":{}}')
         client.flush()
         await client.until(lambda: client.bodies.get(watch) == line * 2)
         nghttp2.reset(client.connection, watch, nghttp2.ErrorCode.CANCEL)
@@ -236,13 +236,13 @@ async def test_request_timeout_is_extended_while_data_keeps_arriving(certificate
         await until(lambda: session.streams.get(watch) and session.streams[watch]._body_bytes == 0)
         until_when = session.streams[watch]._deadline_bucket
         await until(lambda: shared.loop.time() > until_when * BUCKET_SECONDS - REQUEST_SECONDS + BUCKET_SECONDS)
-        nghttp2.data(client.connection, watch, b":")
+        nghttp2.send_data(client.connection, watch, b":")
         client.flush()
         await until(lambda: session.streams[watch]._deadline_bucket > until_when)
-        nghttp2.data(client.connection, watch, b"{}}")
+        nghttp2.send_data(client.connection, watch, b"{}}")
         client.flush()
         await client.until(lambda: client.bodies.get(watch))
-        nghttp2.data(client.connection, watch, b'{"progress_request":{}}')
+        nghttp2.send_data(client.connection, watch, b'{"progress_request":{}}')
         client.flush()
         await client.until(lambda: client.bodies[watch].count(b"\n") == 2)
         assert not any(session.streams[watch] in bucket for bucket in session.shared.deadlines._buckets.values())

@@ -29,7 +29,7 @@ SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 
 @pytest.fixture(autouse=True)
 def quick_reloads(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("tls", "client.connector"):
+    for module in ("tls", "client.dialer_tls"):
         monkeypatch.setattr(f"kvstore.rpc.{module}.RELOAD_SECONDS", 0.02)
 
 

@@ -43,8 +43,10 @@ async def test_member_counts_as_reachable_while_any_peer_reaches_it(tmp_path: Pa
         one, lost, other = live.running
         await until(lambda: all(len(known(member)) == 2 for member in live.running), "all have heard of all")
         cut(one, lost)
-        numbers = {member: member.server.failure_detector._gossip._number for member in (one, other)}
-        await until(lambda: one.server.failure_detector._gossip._number > numbers[one] + 4, "it has probed both again")
+        numbers = {member: member.server.failure_detector._gossip._last_ping_number for member in (one, other)}
+        await until(
+            lambda: one.server.failure_detector._gossip._last_ping_number > numbers[one] + 4, "it has probed both again"
+        )
         assert one.server.failure_detector.is_reached(lost.id)
         await lost.stop()
         await until(lambda: not one.server.failure_detector.is_reached(lost.id), "nobody reaches it")

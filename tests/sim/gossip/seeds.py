@@ -62,10 +62,10 @@ def _peace(world: World, rng: SimRng) -> None:
     world.remove(removed)
     world.crash(crashed)
     world.run(NOTICED_SECONDS)
-    left = [node for node in world.up.values() if node.own in world.members]
+    left = [node for node in world.up.values() if node.member_id in world.members]
     for node in left:
-        assert removed not in node.records, f"{node.own} has {removed} back, which was removed"
-        assert node.records[crashed].state is State.DEAD, f"{node.own} does not notice that {crashed} is gone"
+        assert removed not in node.records, f"{node.member_id} has {removed} back, which was removed"
+        assert node.records[crashed].state is State.DEAD, f"{node.member_id} does not notice that {crashed} is gone"
     sent = world.sent
     world.run(20)
     rate = (world.sent - sent) / len(world.up) / 20

@@ -36,8 +36,8 @@ class World:
         """Tell every member directly that all others are alive, which saves probing each of them."""
         updates = tuple([Update(one, State.ALIVE, BOOT, one) for one in self.members])
         for node in self.up.values():
-            other = self.members[node.own == self.members[0]]
-            node.receive(self.now, Message(node.own, other, BOOT, Kind.NEWS, updates=updates))
+            other = self.members[node.member_id == self.members[0]]
+            node.receive(self.now, Message(node.member_id, other, BOOT, Kind.NEWS, updates=updates))
 
     @property
     def now(self) -> float:
@@ -58,7 +58,7 @@ class World:
         """Remove a member from the cluster. Its process may keep running."""
         self.members.remove(member)
         for node in self.up.values():
-            if node.own != member:
+            if node.member_id != member:
                 node.set_members(self.now, self.members)
 
     def run(self, seconds: float) -> None:
@@ -67,9 +67,9 @@ class World:
     def thought_dead(self, member: int) -> list[int]:
         """Return the running members that consider this member dead."""
         return [
-            node.own
+            node.member_id
             for node in self.up.values()
-            if member in node.records and node.records[member].state is State.DEAD and node.own in self.members
+            if member in node.records and node.records[member].state is State.DEAD and node.member_id in self.members
         ]
 
     def _changed(self, witness: int, member: int, state: State) -> None:
@@ -79,9 +79,9 @@ class World:
             self.suspicions += 1
 
     def _tick(self, node: Gossip) -> None:
-        if self.up.get(node.own) is not node:
+        if self.up.get(node.member_id) is not node:
             return
-        until = self.away.get(node.own, 0)
+        until = self.away.get(node.member_id, 0)
         if until > self.clock.now:
             self.clock.at(until, self._tick, node)
             return

@@ -33,8 +33,14 @@ from kvstore.rpc.wire import framing
 from tests.fuzz.guided.support import CUT, Responder, Wire, chunks, run
 
 MODULES = (
-    *(f"kvstore.rpc.http2.{name}" for name in ("connection", "frames", "headers", "outbox")),
-    *(f"kvstore.rpc.server.{name}" for name in ("request_parsing", "session", "fast_path")),
+    *(
+        f"kvstore.rpc.http2.{name}"
+        for name in ("connection", "fields", "frames", "headers", "outbox", "payloads", "streams")
+    ),
+    *(
+        f"kvstore.rpc.server.{name}"
+        for name in ("request_parsing", "session", "fast_path", "unary_calls", "bidi_streams")
+    ),
     "kvstore.rpc.wire.framing",
 )
 WORDS = (BANDWIDTH_PING, b"\x7f\xff\xff\xff", encode([(b"grpc-timeout", b"1n")]), encode([(b"content-length", b"7")]))
