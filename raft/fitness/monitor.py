@@ -12,7 +12,8 @@ from typing import Final, final
 from raft.config import NodeConfig
 from raft.core import quorum
 from raft.core.raw_node import RawNode
-from raft.fitness.meters import DelayMeter, SliceCounter, Stopwatch
+from raft.fitness.delays import DelayMeter
+from raft.fitness.meters import SliceCounter, Stopwatch
 from raft.fitness.rule import POLLS_PER_PERIOD, STALLED_PERIODS, Condition, Fitness, FitnessRule, Observation
 from raft.messages import HeartbeatResponse, Message, Vitals
 from raft.runtime import Runtime
@@ -90,6 +91,7 @@ class FitnessMonitor:
     def _poll(self, raw: RawNode) -> None:
         self.start(raw)
         self._polls += 1
+        self.delays.polled()
         self._delay_ms = self.delays.repeated_ms()
         before = self.fitness
         observation = self._observe(raw)

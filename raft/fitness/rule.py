@@ -24,7 +24,7 @@ ISOLATED_ELECTIONS: Final = 2  # the same for a member that hears nobody, and so
 FACTOR: Final = 5  # how many times as long as a peer a member must take to be much slower
 SLOW_SAVE_PERIODS: Final = 0.1  # a shorter save, apply or delay is never slow, however fast the peers are
 SLOW_APPLY_PERIODS: Final = 0.5
-SLOW_DELAY_PERIODS: Final = 0.1
+SLOW_DELAY_PERIODS: Final = 0.15  # above one period of CPU throttling (100 ms), and below a TCP retransmission (200 ms)
 PROBATION_POLLS: Final = 5 * POLLS_PER_PERIOD  # a member stays slow for this long after the last sign of it
 
 
@@ -63,7 +63,7 @@ class Observation:
     apply_ms: int = 0
     saving_ms: int = 0  # the age of the save in progress
     applying_ms: int = 0
-    delay_ms: int = 0  # how late the reports of all peers have repeatedly been, while this member was not computing
+    delay_ms: int = 0  # how late messages have repeatedly been, while this member was not computing (delays.py)
 
 
 @final

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from raft.fitness.meters import MILLISECOND, DelayMeter, SliceCounter, Stopwatch
+from raft.fitness.delays import DelayMeter
+from raft.fitness.meters import MILLISECOND, SliceCounter, Stopwatch
 from raft.fitness.rule import Condition, Fitness, FitnessRule, Observation
 from raft.messages import HeartbeatResponse, Vitals
 from raft.runtime import Runtime
@@ -134,11 +135,10 @@ async def test_core_ignores_vitals_as_an_older_release_decodes_them() -> None:
         ([900] * 2, 0.05, 700),
         ([5000], 0.05, 0),
         ([500] * 3, 0.05, 300),
-        ([500] * 2, 0.05, 0),
         ([500] * 3, 0.5, 0),
         ([500] * 3 + [200] * 50, 0.05, 0),
     ],
-    ids=["long", "one pause", "repeated", "two hiccups", "busy", "long ago"],
+    ids=["long", "one pause", "repeated", "busy", "long ago"],
 )
 def test_delay_of_reports(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
     now = 0
@@ -149,6 +149,21 @@ def test_delay_of_reports(gaps_ms: list[int], cpu_share: float, expected: int) -
     assert meter.repeated_ms() == expected
     meter.arrived(3)
     assert meter.repeated_ms() == 0, "one punctual peer shows that this member is not the cause"
+
+
+@pytest.mark.parametrize(
+    ("gaps_ms", "cpu_share", "expected"),
+    [([300, 400, 300], 0.02, 300), ([300, 300, 200, 300, 300], 0.02, 0), ([300] * 3, 0.5, 0)],
+    ids=["starved", "throttled now and then", "busy"],
+)
+def test_delay_of_polls(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
+    now = 0
+    meter = DelayMeter(lambda: now, lambda: round(cpu_share * now), 200)
+    for gap_ms in (200, *gaps_ms):
+        now += gap_ms * MILLISECOND
+        meter.polled()
+    assert meter.repeated_ms() == expected
+    assert meter.longest_ms() >= 200, "a peer with the same trouble must not stand out"
 
 
 async def test_save_that_hangs_without_warning_does_not_freeze_the_event_loop() -> None:

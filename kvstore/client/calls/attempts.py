@@ -56,7 +56,6 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 
 # Timeouts are capped at about 30 years, because grpcio treats a deadline after the year 2262 as expired.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
-PROBE_AGAIN_SECONDS: Final = 0.25  # soon after a round of probes, a call that takes this long begins the next round
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 # Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
 # key, so they do not rule out that an earlier attempt was applied.
@@ -148,7 +147,6 @@ class Call(Generic[Q, R]):
     @classmethod
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
         """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
-        seconds = slow_seconds(timeout)
         if len(pool.endpoints) > 1:
             hedges_max = HEDGES_MAX
             may_hedge = True
@@ -159,12 +157,9 @@ class Call(Generic[Q, R]):
         else:  # the only endpoint may still turn out to be a load balancer
             hedges_max = balancer.HEDGES_MAX
             may_hedge = pool.may_have_alternative
-            if may_hedge and pool.preferred.detector.has_probed_lately:
-                # A sick leader delays all members, so probes can single it out only once it has been replaced.
-                seconds = min(seconds, PROBE_AGAIN_SECONDS)
 
         if may_hedge and hedges < hedges_max:
-            return seconds
+            return slow_seconds(timeout)
         return None
 
     async def run(self, first_attempt: FirstAttempt[R] | None = None) -> R:

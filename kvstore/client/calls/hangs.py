@@ -50,10 +50,6 @@ class HangDetector:
     def hangs(self) -> bool:
         return self._hangs_until is not None and _now() < self._hangs_until
 
-    @property
-    def has_probed_lately(self) -> bool:
-        return _now() < self._probed_at + ROUND_SECONDS
-
     def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
         """Begin a round in the background, at most once in `interval` seconds and within the rate limit.
 

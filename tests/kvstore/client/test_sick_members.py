@@ -10,7 +10,6 @@ import pytest
 
 from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
-from kvstore.client.calls.attempts import PROBE_AGAIN_SECONDS, SmallRead
 from kvstore.client.calls.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge_limit import TRIALS_MAX
@@ -271,12 +270,3 @@ async def test_only_a_few_slow_calls_are_hedged_until_one_hedge_wins(monkeypatch
         assert len(second.arrived) == TRIALS_MAX
         may_respond.set()
         await reads
-
-
-async def test_call_looks_for_a_hang_sooner_after_a_round_without_a_result(monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.hangs.ROUND_SECONDS", 3600)
-    pool = EndpointPool("a:1", None)
-    assert SmallRead.hedge_after(pool, 60) == hedge.ATTEMPT_SECONDS
-    pool.preferred.detector.probe([], [], 0)
-    assert SmallRead.hedge_after(pool, 60) == PROBE_AGAIN_SECONDS
-    await pool.close()
