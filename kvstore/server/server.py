@@ -543,7 +543,6 @@ class KvServer:
         self.on_results()
 
     def applied(self, index: int, term: int) -> None:
-        self._batcher.applied(term)
         self.leases.applied_term = term
         self.housekeeper.visible()
         self.quota.applied()
@@ -554,7 +553,6 @@ class KvServer:
         self.members()
         last_own_request = self.store.seen.get(self.member_id, (0, 0))  # its (boot, sequence)
         self._batcher.fail_skipped(last_own_request)
-        self._batcher.applied(self.store.applied_term)
 
     # Called by the node
 

@@ -8,12 +8,10 @@ that followers have forwarded. So batches grow with the load, and neither a sing
     client  ---------------> [ queue ] -----------------> one entry --- raft ---> apply ---> Proposal.done
     follower  receive() ---> [ forwarded ] ------^   take(not leading): one Forward to the leader
 
-Requests are proposed at most once (Raft thesis 6.3). A request is queued again only through `returned`, with which the
-node reports that the last batch was neither appended nor sent. If the leader loses a forwarded request, its caller gets
-a timeout at its deadline, or "leader changed" once an entry of a newer term has been applied, since no more entries of
-the older term can follow. Both errors mean that the outcome is unknown. The tuple (member, boot, sequence) identifies a
-request permanently. The leader drops a request that it has already seen, and so does apply, because a transport may
-deliver a message twice. A client's own repeat is a new request, which apply recognises by its idempotency key.
+A request is applied at most once (Raft thesis 6.3), because (member, boot, sequence) identifies it, and apply skips a
+request that it has seen. So when a new term begins, all requests without a response are proposed again, in their order:
+the former leader may have lost them. Within a term, a lost request is not repeated, and times out with an unknown
+outcome. A client's own repeat is a new request, which apply recognises by its idempotency key.
 
 The number and size of queued requests are limited. A request that is refused here has certainly not been proposed. The
 batcher does no I/O: it receives the time as an argument and responds through callbacks.
@@ -27,7 +25,7 @@ import structlog
 
 from kvstore.common.failpoints import fail
 from kvstore.common.histogram import REQUESTS, Histogram
-from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
@@ -49,7 +47,6 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # maximum queued bytes, counted sep
 FORWARDED_REQUESTS_MAX: Final = 20_000  # maximum number of forwarded requests in the queue
 # Allowance on top of the request size limit, so that adding an idempotency tag never makes a request too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
-NOT_TAKEN: Final = -1  # in place of a term: the node has not taken the request yet
 NO_TIME: Final = 0  # the time of a batch that is not a log entry
 DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which deadlines are checked
 TOO_DEEP: Final = KvError(
@@ -73,14 +70,13 @@ class _Arrival:
 class _PendingRequest:
     """A request from its arrival until its response."""
 
-    __slots__ = ("arrival", "data", "done", "sequence", "term")
+    __slots__ = ("arrival", "data", "done", "sequence")
 
     def __init__(self, sequence: int, data: bytes, done: Callable[[Result], None], arrival: _Arrival) -> None:
         self.sequence = sequence
         self.data = data  # encoded Request
         self.done = done
         self.arrival = arrival
-        self.term = NOT_TAKEN  # the term in which the Raft node took the request
 
 
 @final
@@ -129,13 +125,12 @@ class Batcher(ProposalSource):
         self._own_bytes = 0
         self._forwarded: deque[bytes] = deque()  # encoded Requests
         self._forwarded_bytes = 0
-        self._last_forwarded: dict[int, tuple[int, int]] = {}  # by follower: its highest (boot, sequence)
 
         self._taken_own: list[_PendingRequest] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
         self._is_lingering = False  # whether the last `take` held the requests back to wait for more
         self._leading = False  # whether this member was the leader at the last `take`
-        self._applied_term = 0
+        self._proposed_term = 0  # the term in which our pending requests were proposed, unless they are still queued
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
 
@@ -219,6 +214,8 @@ class Batcher(ProposalSource):
             if not self.may_begin():
                 return []
             self.may_begin = None
+        if self._pending and self._term() != self._proposed_term:
+            self._requeue_pending()
 
         batches = self._next_batch(bytes_max, leading)
         # Refuse requests that are nested too deeply. Protobuf parses only 100 levels, and the batch adds some. An entry
@@ -232,6 +229,12 @@ class Batcher(ProposalSource):
             self._put_back()
             batches = self._next_batch(bytes_max, leading)
         return batches
+
+    def _requeue_pending(self) -> None:
+        """Queue all requests without a response for the leader of a new term."""
+        self._proposed_term = self._term()
+        self._own_queue = deque(self._pending.values())
+        self._own_bytes = sum([len(pending.data) for pending in self._own_queue])
 
     def _next_batch(self, bytes_max: int, leading: bool) -> list[bytes]:
         """Return the next batch as a list of one item, or an empty list if no batch is due."""
@@ -293,7 +296,6 @@ class Batcher(ProposalSource):
 
     def _take_own(self, requests: list[bytes], bytes_max: int, count_max: int) -> int:
         """Move our own requests to `requests`, and return their size. The first request may exceed `bytes_max`."""
-        term = self._term()
         size = 0
         while self._own_queue and len(requests) < count_max:
             if requests and size + len(self._own_queue[0].data) > bytes_max:
@@ -301,8 +303,7 @@ class Batcher(ProposalSource):
             pending = self._own_queue.popleft()
             self._own_bytes -= len(pending.data)
             if pending.sequence not in self._pending:
-                continue  # the request has timed out, so it must not be proposed
-            pending.term = term
+                continue  # the request has its response or has timed out, so it must not be proposed
             size += len(pending.data)
             requests.append(pending.data)
             self._taken_own.append(pending)
@@ -332,11 +333,8 @@ class Batcher(ProposalSource):
                 log.warning("dropped a malformed forwarded batch", sender=f"{sender:x}", reason=str(error))
                 continue
             for request in batch.requests:
-                identity = (request.boot, request.sequence)
-                # A follower forwards only its own requests, once and in order, so drop any request that breaks this.
-                if request.member != sender or identity <= self._last_forwarded.get(sender, (0, 0)):
+                if request.member != sender:  # a follower forwards only its own requests
                     continue
-                self._last_forwarded[sender] = identity
                 encoded = request.SerializeToString()
                 if not self._forwarded_fits(len(encoded)):
                     return
@@ -350,7 +348,6 @@ class Batcher(ProposalSource):
     def _put_back(self) -> None:
         # The requests go to the front of the queue, so that one caller's requests keep their order.
         for pending in reversed(self._taken_own):
-            pending.term = NOT_TAKEN
             self._own_queue.appendleft(pending)
             self._own_bytes += len(pending.data)
         for request in reversed(self._taken_forwarded):
@@ -367,7 +364,7 @@ class Batcher(ProposalSource):
         )
 
     def _drop_forwarded(self) -> None:
-        """Drop the forwarded requests after a loss of leadership. They are never passed on to another leader."""
+        """Drop the forwarded requests after a loss of leadership. Their members send them to the next leader."""
         self._forwarded.clear()
         self._forwarded_bytes = 0
 
@@ -396,17 +393,6 @@ class Batcher(ProposalSource):
             # A follower always pipelines, since it forwards without waiting for its earlier requests.
             is_pipelining = not self._leading or in_flight_max(self._round_trip()) > 1
             self._linger.answered(len(results), self._queued_count, is_pipelining)
-
-    def applied(self, term: Term) -> None:
-        """Record that an entry of `term` has been applied, and fail the requests that were taken in an earlier term.
-
-        The results of all earlier entries must have been reported.
-        """
-        if term <= self._applied_term:
-            return
-        self._applied_term = term
-        lost = [pending for pending in self._pending.values() if NOT_TAKEN < pending.term < term]
-        self._fail(lost, LEADER_CHANGED)
 
     def fail_skipped(self, last_in_snapshot: tuple[int, int]) -> None:
         """Fail our requests whose log entries were skipped by installing a snapshot.

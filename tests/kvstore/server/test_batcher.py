@@ -1,4 +1,4 @@
-"""The batcher builds one entry per pull, proposes a request at most once, and responds to each caller exactly once."""
+"""The batcher builds one entry per pull, proposes a request once a term, and responds to each caller exactly once."""
 
 import asyncio
 from collections.abc import Callable
@@ -166,8 +166,6 @@ def test_follower_forwards_its_requests_once_and_without_a_timestamp(world: Worl
     assert keys(batch) == [b"a"]
     assert batch is not None
     assert batch.time == 0
-    world.term = 2
-    assert world.take(leading=True) is None
     assert world.take(leading=False) is None
 
 
@@ -176,18 +174,7 @@ def test_requests_returned_by_raft_are_resent_first_and_in_order(world: World) -
     data = world.batcher.take(LIMIT, True)
     world.add(b"c")
     world.batcher.returned(data, NotLeader("lost it"))
-    world.term = 2
     assert keys(world.take(leading=False)) == [b"a", b"b", b"c"]
-    world.batcher.applied(2)  # the requests were last sent in term 2, so they do not fail with term 1
-    assert world.caller.answers == {}
-
-
-def test_requests_returned_by_raft_survive_a_term_change(world: World) -> None:
-    world.add(b"a")
-    world.batcher.returned(world.batcher.take(LIMIT, True), NotLeader("lost it"))
-    world.batcher.applied(2)
-    assert world.caller.answers == {}
-    assert keys(world.take()) == [b"a"]
 
 
 def test_leader_merges_forwarded_requests_with_its_own(world: World) -> None:
@@ -311,12 +298,11 @@ def test_number_of_requests_per_entry_is_limited(world: World, monkeypatch: pyte
     assert keys(world.take()) == [b"2", b"3", b"4"]
 
 
-def test_duplicate_forwarded_requests_are_proposed_once(world: World) -> None:
-    world.batcher.receive(OTHER, [forwarded(1, 2)])
-    world.batcher.receive(OTHER, [forwarded(1, 2, 3)])
-    assert keys(world.take()) == [b"f1", b"f2", b"f3"]
-    world.batcher.receive(OTHER, [forwarded(1, boot=2)])  # the follower restarted, so its sequence numbers start again
-    world.batcher.receive(OTHER, [forwarded(4, boot=1)])  # a delayed forward from before the restart
+def test_reelected_leader_accepts_a_request_that_it_has_dropped(world: World) -> None:
+    world.batcher.receive(OTHER, [forwarded(1)])
+    assert world.take(leading=False) is None
+    world.term = 2
+    world.batcher.receive(OTHER, [forwarded(1)])
     assert keys(world.take()) == [b"f1"]
 
 
@@ -368,17 +354,20 @@ def test_a_request_that_timed_out_in_the_queue_is_never_proposed(world: World) -
     assert keys(world.take()) == [b"b"]
 
 
-def test_requests_of_an_older_term_fail_once_an_entry_of_a_newer_term_is_applied(world: World) -> None:
-    world.add(b"old")
-    world.take(leading=False)
-    world.add(b"waiting")
+@pytest.mark.parametrize("leading", [True, False])
+def test_unanswered_requests_are_proposed_again_in_a_new_term_with_their_identity(world: World, leading: bool) -> None:
+    world.add(b"timed out")
+    world.add(b"answered", b"lost", now=5.0)
+    first = world.take(leading=False)
+    world.batcher.expire(7.5)
+    world.batcher.results([(2, AppliedResult(2, b""))])
+    world.add(b"waiting", now=8.0)
     world.term = 2
-    world.add(b"new")
-    world.batcher.applied(1)
-    assert world.caller.answers == {}
-    world.batcher.applied(2)
-    assert world.caller.answers == {b"old": errors.LEADER_CHANGED}
-    assert keys(world.take()) == [b"waiting", b"new"]
+    second = world.take(leading)
+    assert keys(second) == [b"lost", b"waiting"]
+    assert second.requests[0] == first.requests[2]
+    assert world.take(leading) is None
+    assert set(world.caller.answers) == {b"timed out", b"answered"}
 
 
 def test_requests_covered_by_a_snapshot_time_out_and_the_others_keep_waiting(world: World) -> None:

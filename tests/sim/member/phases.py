@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 from structlog.typing import EventDict
 
 from kvstore.backup.etcd.ttls import has_ttls
-from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
+from kvstore.errors import COMPACTED, FUTURE_REVISION, TIMEOUT, KvError
 from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
@@ -352,7 +352,6 @@ class Phases:
 def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) -> None:
     """Set the coverage marks that can only be derived from the complete history."""
     errors = {
-        LEADER_CHANGED: "leader_changed",
         TIMEOUT: "timed_out",
         COMPACTED: "read_compacted",
         FUTURE_REVISION: "read_future",

@@ -146,6 +146,16 @@ def leader_computes_a_large_entry(world: World, stack: ExitStack) -> None:
     stack.enter_context(faults.before_apply(leader, compute))
 
 
+async def handover_fails_no_write(world: World) -> None:
+    clients = await start(world, PATIENT_SECONDS)
+    leader = leader_of(world)
+    with faults.slow_fsync(world, leader):
+        await until(lambda: not leader.leads, "the handover")
+        await asyncio.sleep(10)
+    failures = [failure for failure in clients.failures if failure.startswith("put")]
+    assert not failures, failures[0]
+
+
 async def preferred_member_is_slow(world: World) -> None:
     preferred = world.members[0]
     preferred.config = replace(preferred.config, leader_priority=5)
@@ -217,6 +227,7 @@ SCENARIOS: Final = {
     },
     **{trouble.__name__: partial(does_no_harm, trouble) for trouble in _TROUBLES},
     **{scenario.__name__: scenario for scenario in (preferred_member_is_slow, whoever_leads_is_slow)},
+    "handover_fails_no_write": handover_fails_no_write,
     "failed_leader_lets_the_others_campaign": failed_leader_lets_the_others_campaign,
     "only_member_has_a_hung_fsync": only_member_has_a_hung_fsync,
 }

@@ -22,12 +22,12 @@ LOST = "etcdserver: request timed out, possibly due to connection lost"
 STOPPED = "etcdserver: server stopped"
 
 
-def until_said(side: Side, attempt: Callable[[Side], list[str]], etcd: str, ours: str = "") -> str:
-    """Repeat `attempt` until a response ends with the expected text (`etcd` or `ours`), and return that response.
+def until_said(side: Side, attempt: Callable[[Side], list[str]], etcd: str) -> str:
+    """Repeat `attempt` until a response ends with the text that etcd should return, and return that response.
 
-    If none does, return the last attempt's first response. If `ours` is empty, kvstore gets a single attempt.
+    If none does, return the last attempt's first response. kvstore gets a single attempt.
     """
-    wanted = ours if side.is_ours else etcd
+    wanted = "" if side.is_ours else etcd
     for _ in range(TIMES_MAX if wanted else 1):
         answers = attempt(side)
         found = next((answer for answer in answers if wanted and answer.endswith(wanted)), None)
@@ -59,7 +59,7 @@ def a_write_is_sent_to_a_leader_that_hangs(side: Side) -> None:
             side.wait_serves(member)
         return answers
 
-    side.note("Put", PUT, until_said(side, attempt, FAILED, CHANGED))
+    side.note("Put", PUT, until_said(side, attempt, FAILED))
 
 
 def a_write_is_sent_to_a_leader_that_died(side: Side) -> None:

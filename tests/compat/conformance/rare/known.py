@@ -48,17 +48,14 @@ RARE: Final = {
     "lost to a leader": Known(
         "A write forwarded to a leader that becomes unreachable and is replaced",
         "Returns `request timed out, possibly due to previous leader failure` after the full timeout",
-        "Returns `leader changed` once it applies an entry of the new leader; both errors mean an unknown outcome",
-        fits=_said("previous leader failure", "leader changed"),
+        "Sends it to the new leader, and succeeds",
+        fits=lambda seen: seen.etcd.endswith("previous leader failure") and seen.ours.startswith("PutResponse"),
     ),
     "late leader": Known(
         "A write on a member whose leader has crashed, if a new one is elected in time",
         "Returns `request timed out, possibly due to connection lost`",
-        "Waits for the new leader and succeeds, or returns `leader changed` if it was already forwarded",
-        fits=lambda seen: (
-            seen.etcd.endswith("possibly due to connection lost")
-            and (seen.ours.startswith("PutResponse") or seen.ours.endswith("leader changed"))
-        ),
+        "Waits for the new leader and succeeds",
+        fits=lambda seen: seen.etcd.endswith("possibly due to connection lost") and seen.ours.startswith("PutResponse"),
     ),
     "removed": Known(
         "Calls waiting on a member that is removed",
