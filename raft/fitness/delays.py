@@ -1,7 +1,7 @@
 """Measures how late two kinds of regular events are: the reports of a node's peers, and its own polls.
 
-Distance delays all reports alike, so it does not count. Lost packets and a starved or blocked process do. The polls show
-starvation first, before requests have piled up and a handover itself takes seconds.
+Distance delays all reports alike, so it does not count. Lost packets and a starved or blocked process do. The polls
+show starvation first, before requests have piled up and a handover itself takes seconds.
 """
 
 from collections import deque
