@@ -19,18 +19,31 @@ URL_VARIABLE: Final = "KVSTORE_URL"
 TOKEN_FILE_VARIABLE: Final = "KVSTORE_TOKEN_FILE"
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 
-_SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
+_KVSTORE_SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
 _TLS_PARAMETERS: Final = ("cacert", "cert", "key")
 _FORM: Final = "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT"
+_BAD_PARAMETER: Final = (
+    f"only a kvstores:// URL takes parameters, and these are {', '.join(_TLS_PARAMETERS)}; any URL takes token-file"
+)
 _DEFAULT_PORT: Final = 2379
 
 # The comma in "http://a:1,http://b:2", but not the one in "kvstore://a:1,b:2".
 _COMMA_BEFORE_URL: Final = re.compile(r",\s*(?=\w+://|unixs?:/)")
-# A URL that may have several hosts. It has one of our schemes ("kvstore://a,b"), a login ("http://ann:pw@a:1") or
-# parameters ("https://a:1?cacert=ca.pem").
-_CLIENT_URL: Final = re.compile(r"\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", re.IGNORECASE)
-# The "?" before the parameters. Unlike a "?" in a password, it is followed by a known parameter, or by no "@".
-_PARAMETERS: Final = re.compile(r"\?(?=(?:cacert|cert|key|token-file)=)|\?(?=[^@]*$)")
+# A URL that may have several hosts.
+_CLIENT_URL: Final = re.compile(
+    r"""  \s* kvstores? :/                     # kvstore://a,b
+        | \s* kvstores? \+                     # kvstore+tls://a, which `_add_url` rejects with advice
+        | \s* (?!unix) \w[\w+.-]* :/ .* [@?]   # http://ann:pw@a:1 or https://a:1?cacert=ca.pem, but no socket path
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+# The "?" before the parameters, as opposed to a "?" in a password.
+_QUERY_START: Final = re.compile(
+    r"""  \? (?= (?:cacert|cert|key|token-file) = )   # a known parameter follows
+        | \? (?= [^@]* $ )                            # no "@" follows, so the login is over
+    """,
+    re.VERBOSE,
+)
 # [SCHEME://][LOGIN@]HOSTS. A password often has characters that should have been percent-encoded, so the login extends
 # to the last "@".
 _URL: Final = re.compile(r"(?:(?P<scheme>[\w+.-]+):/+)?(?:(?P<login>.*)@)?(?P<hosts>[^@]*)", re.DOTALL)
@@ -63,14 +76,10 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
 
     url = ClientUrl()
     for endpoint in endpoints:
-        if not isinstance(endpoint, str):
-            url.endpoints.append(endpoint)  # an invalid endpoint raises an error when it is first used
-        elif _CLIENT_URL.match(endpoint):
-            _add_url(url, endpoint.strip())
-        elif "@" in endpoint and not endpoint.startswith("unix"):  # a login without a scheme
-            _add_url(url, endpoint)
+        if url_text := _as_client_url(endpoint):
+            _add_url(url, url_text)
         else:
-            url.endpoints.append(endpoint)
+            url.endpoints.append(endpoint)  # an invalid endpoint raises an error when it is first used
 
     if url.is_plain and has_tls:
         raise ValueError("a kvstore:// URL does not use TLS, but TLS options are given; use kvstores://")
@@ -88,10 +97,28 @@ def _split(text: str) -> list[str]:
     return [endpoint for endpoint in endpoints if endpoint]
 
 
+def _as_client_url(endpoint: object) -> str | None:
+    """Return the text to parse as a URL, or None if the endpoint is to be used as it is."""
+    if not isinstance(endpoint, str):
+        return None
+    if _CLIENT_URL.match(endpoint):
+        return endpoint.strip()
+    has_login = "@" in endpoint and not endpoint.startswith("unix")  # as in "ann:pw@a:1"
+    return endpoint if has_login else None
+
+
+def _split_query(text: str) -> tuple[str, str]:
+    """Split "kvstores://a?cacert=ca.pem" into "kvstores://a" and "cacert=ca.pem"."""
+    mark = _QUERY_START.search(text)
+    if mark is None:
+        return text, ""
+    return text[: mark.start()], text[mark.end() :]
+
+
 def _add_url(url: ClientUrl, text: str) -> None:
-    text, *query = _PARAMETERS.split(text, maxsplit=1)  # `query` has one item, or none
-    parts = _URL.fullmatch(text)
-    if parts is None or parts["scheme"] not in (None, "http", "https", *_SCHEMES):
+    address, query = _split_query(text)
+    parts = _URL.fullmatch(address)
+    if parts is None or parts["scheme"] not in (None, "http", "https", *_KVSTORE_SCHEMES):
         raise ValueError(f"a URL must have the form {_FORM}, or begin with kvstores:// for TLS")
     scheme = parts["scheme"]
     if scheme == "kvstore":
@@ -99,7 +126,7 @@ def _add_url(url: ClientUrl, text: str) -> None:
 
     if parts["login"]:
         _add_login(url, parts["login"])
-    for parameter in "".join(query).split("&"):
+    for parameter in query.split("&"):
         if parameter:
             _add_parameter(url, scheme, parameter)
     if url.user and url.token_file:
@@ -122,20 +149,19 @@ def _add_login(url: ClientUrl, login: str) -> None:
 
 def _add_parameter(url: ClientUrl, scheme: str | None, parameter: str) -> None:
     name, _, path = parameter.partition("=")
-    is_ours = name in (*_TLS_PARAMETERS, "token-file")
-    if not is_ours and scheme not in _SCHEMES:
+    is_known = name in (*_TLS_PARAMETERS, "token-file")
+    if not is_known and scheme not in _KVSTORE_SCHEMES:
         return  # such a URL may be shared with other programs, which have parameters of their own
 
-    is_tls_file = name in _TLS_PARAMETERS and scheme in ("kvstores", "https")
-    if path and name == "token-file":
+    if not is_known or not path:
+        raise ValueError(_BAD_PARAMETER)
+
+    if name == "token-file":
         url.token_file = Path(unquote(path))
-    elif path and is_tls_file:
+    elif scheme in ("kvstores", "https"):
         url.files[name] = Path(unquote(path))
-    else:
-        raise ValueError(
-            f"only a kvstores:// URL takes parameters, and these are {', '.join(_TLS_PARAMETERS)}; "
-            "any URL takes token-file"
-        )
+    else:  # a TLS file in a URL without TLS
+        raise ValueError(_BAD_PARAMETER)
 
 
 def _endpoint(scheme: str | None, host: str) -> str:
@@ -145,8 +171,8 @@ def _endpoint(scheme: str | None, host: str) -> str:
 
     if scheme is None:
         return host
-    if scheme not in _SCHEMES:
+    if scheme not in _KVSTORE_SCHEMES:
         return f"{scheme}://{host}"
     if not address["port"]:
         host = f"{host}:{_DEFAULT_PORT}"
-    return f"{_SCHEMES[scheme]}://{host}"
+    return f"{_KVSTORE_SCHEMES[scheme]}://{host}"

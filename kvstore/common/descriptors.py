@@ -7,18 +7,22 @@
 The kernel always assigns the lowest free number. So a listener needs no count of what the process has open: it closes a
 new connection whose descriptor is not below the listener's ceiling, and the numbers above stay free for the others.
 
-HTTP/1.1 needs a connection for each watch. Such connections leave the last eighth of the clients' share to gRPC and to
-health checks (`http1_ceiling`).
+With a limit of 8,192, the reserve is 2,048, and the ceilings are:
+
+    5,376    HTTP/1.1, which needs a connection for each watch, and must leave room for gRPC and health checks
+    6,144    all clients
+    6,400    metrics, so that liveness probes pass even while clients are refused
+    6,912    peers
 
 A store that may keep more than 512 files open extends the part that only storage uses, at the clients' expense.
 
-grpcio accepts connections by itself and can only limit their count. It therefore gets a fixed part of the clients'
-share, and the ceilings of the other listeners are lower by that much.
+grpcio accepts connections by itself and can only limit their count. For clients, it gets a fixed part of their share,
+and all ceilings are lower by that much. For peers, it gets the peers' part of the reserve.
 """
 
 import resource
 from contextlib import suppress
-from enum import Enum
+from enum import Enum, auto
 from typing import Final
 
 RESERVE_MAX: Final = 2048  # maximum number of descriptors kept from clients; capped at half the limit
@@ -27,19 +31,35 @@ _MACOS_LIMIT_MAX: Final = 10_240  # macOS reports no hard limit, but may refuse 
 _STORE_FILES_RESERVED: Final = 512  # number of open store files that the reserve already covers
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
+# Parts of the reserve. The rest of it is for the log and other files.
+_METRICS_PART: Final = 1 / 8
+_PEERS_PART: Final = 1 / 4
+_STORE_PART: Final = 3 / 8
+# Parts of the clients' share
+_HTTP1_PART: Final = 7 / 8
+_GRPCIO_PART: Final = 1 / 3
+# Parts of the limit
+_WITHHELD_PART_MAX: Final = 1 / 2  # the most that the reserve and the store together may keep from clients
+_STORE_DEFAULT_PART: Final = 1 / 16
+
 _uses_grpcio = False
 _store_files = 0  # the configured number of open store files, or 0 for the default
 
 
 class Callers(Enum):
-    """The kinds of caller that connect to a listener.
+    """The kinds of caller that connect to a listener."""
 
-    Clients cannot use the reserved descriptors. Each value says how many sixteenths of the reserve that kind may use.
-    """
+    CLIENTS = auto()
+    METRICS = auto()
+    PEERS = auto()
 
-    CLIENTS = 0
-    METRICS = 2  # lets liveness probes pass even while clients are refused
-    PEERS = 6
+
+# How far each kind's ceiling reaches into the reserve
+_USABLE_RESERVE: Final = {
+    Callers.CLIENTS: 0.0,
+    Callers.METRICS: _METRICS_PART,
+    Callers.PEERS: _METRICS_PART + _PEERS_PART,
+}
 
 
 def limit() -> int:
@@ -51,30 +71,36 @@ def raise_limit() -> None:
     """Raise the soft limit to the hard limit, as Go programs such as etcd do."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = LIMIT_MAX if hard < 0 else hard
-    for soft in (highest, _MACOS_LIMIT_MAX):  # the macOS limit is a fallback in case `highest` is refused
-        if limit() < soft:
-            with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    _try_raise_limit(highest, hard)
+    _try_raise_limit(_MACOS_LIMIT_MAX, hard)  # matters only if `highest` was refused
+
+
+def _try_raise_limit(soft: int, hard: int) -> None:
+    if limit() < soft:
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 def ceiling(callers: Callers) -> int:
     """Return the exclusive upper bound on descriptor numbers for connections from this kind of caller."""
     share = _clients_share()
     if _uses_grpcio:
-        share -= share // 3  # the third that `lend_to_grpcio` gives away
-    return share + _reserve() * callers.value // 16
+        share -= int(share * _GRPCIO_PART)
+    return share + int(_reserve() * _USABLE_RESERVE[callers])
 
 
 def http1_ceiling() -> int:
     """Return the exclusive upper bound on descriptor numbers for HTTP/1.1 connections that may stay open."""
-    return ceiling(Callers.CLIENTS) * 7 // 8
+    return int(ceiling(Callers.CLIENTS) * _HTTP1_PART)
 
 
 def lend_to_grpcio(callers: Callers) -> int:
     """Set descriptors aside for a grpcio server, and return its maximum number of connections."""
     global _uses_grpcio  # noqa: PLW0603 -- descriptors belong to the process
     _uses_grpcio = True
-    return _reserve() // 4 if callers is Callers.PEERS else _clients_share() // 3
+    if callers is Callers.PEERS:
+        return int(_reserve() * _PEERS_PART)
+    return int(_clients_share() * _GRPCIO_PART)
 
 
 def set_store_files(count: int) -> None:
@@ -85,10 +111,16 @@ def set_store_files(count: int) -> None:
 
 def store_files_max() -> int:
     """Return how many files RocksDB may keep open. They fit into the descriptors that only storage uses."""
-    default = min(max(limit() // 16, _STORE_FILES_RESERVED), _STORE_FILES_DEFAULT_MAX)
-    in_reserve = min(_STORE_FILES_RESERVED, _reserve() * 3 // 8)  # the rest is for peers, metrics and other files
-    from_clients = limit() // 2 - _reserve()  # clients keep half of all descriptors
-    return min(_store_files or default, in_reserve + from_clients)
+    requested = _store_files or _default_store_files()
+    from_reserve = min(int(_reserve() * _STORE_PART), _STORE_FILES_RESERVED)
+    from_clients = int(limit() * _WITHHELD_PART_MAX) - _reserve()
+    available = from_reserve + from_clients
+    return min(requested, available)
+
+
+def _default_store_files() -> int:
+    count = max(int(limit() * _STORE_DEFAULT_PART), _STORE_FILES_RESERVED)
+    return min(count, _STORE_FILES_DEFAULT_MAX)
 
 
 def _clients_share() -> int:
@@ -97,4 +129,4 @@ def _clients_share() -> int:
 
 
 def _reserve() -> int:
-    return min(limit() // 2, RESERVE_MAX)
+    return min(int(limit() * _WITHHELD_PART_MAX), RESERVE_MAX)

@@ -22,19 +22,20 @@ from kvstore.common.memory_limits import usable_bytes
 from kvstore.errors import RESPONSE_MEMORY_FULL, Code, KvError
 
 SMALL_BYTES: Final = 32 << 10
+_SMALL_RESERVATION_BYTES: Final = 2 * SMALL_BYTES  # while a response is built, its bytes are counted twice
 STALE_SECONDS: Final = 5.0
 LIMIT_MIN: Final = 16 << 20  # the smallest default budget; it holds several values of the largest size
 # The default budget is a quarter of the memory. RocksDB, the log, requests and the allocator need the rest.
-_DEFAULT_FRACTION: Final = 4
+_MEMORY_DIVISOR: Final = 4
 
 
 @final
 class ResponseBudget:
-    """Counts the memory of responses against a limit. It is not thread-safe: use it on the member's event loop."""
+    """Counts the memory of responses, or of uploads, against a limit. Use it only on the member's event loop."""
 
     def __init__(self, limit: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
         """limit: in bytes; 0 derives it from the memory that the process may use."""
-        self.limit = limit or max(usable_bytes() // _DEFAULT_FRACTION, LIMIT_MIN)
+        self.limit = limit or max(usable_bytes() // _MEMORY_DIVISOR, LIMIT_MIN)
         self.clock = clock
         self.used = 0
         self.refused = 0  # the number of refused responses, for /metrics
@@ -69,10 +70,10 @@ class ResponseBudget:
         return False
 
     def has_room(self, size: int) -> bool:
-        """Return whether `size` more bytes fit, after dropping stale backlogs if that is necessary."""
+        """Drop stale backlogs until `size` more bytes fit, and return whether they do."""
         could_fit = size <= self.limit
         if could_fit and self.used + size > self.limit:
-            self._drop_oldest(self.limit - size, self.clock() - STALE_SECONDS)
+            self._drop_oldest(used_max=self.limit - size, queued_before=self.clock() - STALE_SECONDS)
         return self.used + size <= self.limit
 
     def enforce_ceiling(self) -> None:
@@ -82,11 +83,11 @@ class ResponseBudget:
         """
         ceiling = self.limit + self.limit // 2
         if self.used > ceiling:
-            self._drop_oldest(ceiling, self.clock())
+            self._drop_oldest(used_max=ceiling, queued_before=self.clock())
 
     def make_room(self, size: int) -> None:
         """Drop backlogs of any age until `size` more bytes fit or none is left."""
-        self._drop_oldest(self.limit - size, self.clock())
+        self._drop_oldest(used_max=self.limit - size, queued_before=self.clock())
 
     def _drop_oldest(self, used_max: int, queued_before: float) -> None:
         """Drop backlogs, oldest first, until at most `used_max` bytes are used or only newer backlogs are left."""
@@ -122,7 +123,7 @@ class Reservation:
     def add(self, size: int) -> None:
         """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if they do not fit."""
         total = self.size + size
-        if size > 0 and total > 2 * SMALL_BYTES:  # a small response is never refused
+        if size > 0 and total > _SMALL_RESERVATION_BYTES:  # a small response is never refused
             fits = total <= self._budget.limit and self._budget.has_room(size)
             if not fits:
                 raise self._budget.refusal(total)
@@ -137,7 +138,7 @@ class Reservation:
 class Backlog:
     """The bytes that one call or stream holds: an unread response, or a partly received request."""
 
-    __slots__ = ("_abort", "_budget", "size")
+    __slots__ = ("_abort", "_budget", "_is_closed", "size")
 
     def __init__(self, budget: ResponseBudget, abort: Callable[[], None]) -> None:
         """`abort` must discard the bytes and fail the call.
@@ -145,12 +146,13 @@ class Backlog:
         It must not call a service, because it may run while log entries are being applied.
         """
         self._budget = budget
-        self._abort: Callable[[], None] | None = abort  # set to None on close, which breaks a reference cycle
+        self._abort: Callable[[], None] | None = abort
+        self._is_closed = False
         self.size = 0
 
     def add(self, size: int) -> None:
         """Add to the backlog. A negative size means that the client has read that many bytes."""
-        if self._abort is None or not size:
+        if self._is_closed or not size:
             return
         budget = self._budget
         if not self.size:  # it was empty
@@ -166,15 +168,17 @@ class Backlog:
         To make room, this drops the requests that have stalled longest.
         """
         self.add(-self.size)  # emptying the backlog first makes it the newest one afterwards
-        if size and self._abort is not None:
+        if size and not self._is_closed:
             self._budget.make_room(size)
             self.add(size)
 
     def close(self) -> None:
         self.add(-self.size)
-        self._abort = None
+        self._is_closed = True
+        self._abort = None  # breaks a reference cycle
 
     def drop(self) -> None:
+        """Free the memory by failing the call."""
         abort = self._abort
         assert abort is not None
         self.close()

@@ -6,13 +6,14 @@ import time
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from kvstore.common import levels
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import JournalEntry, Task
 
+# The defaults of a task's options
 RETRIES: Final = 3
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
@@ -37,38 +38,31 @@ STATUS_BYTES_MAX: Final = 4 << 10  # small, because a list of tasks includes eac
 DROPPED_MAX: Final = 1000
 DROPPED_BYTES_MAX: Final = 4 << 20
 
-# A generated id is a time, in units of 256 nanoseconds, followed by 9 random bytes. Both are in hexadecimal.
-GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-# An id counts as generated only if its timestamp is within this distance of the current time. Failing to recognize a
-# generated id is harmless.
-GENERATED_NS_MAX: Final = 3600 * 10**9
+_KINDS_WRITTEN_BY_WORKERS: Final = {
+    JournalEntry.STEP,
+    JournalEntry.RETRY,
+    JournalEntry.VALUE,
+    JournalEntry.PATCH,
+    JournalEntry.SLEEP,
+    JournalEntry.WAIT,
+    JournalEntry.TIMEOUT,
+    JournalEntry.CHILD,
+    JournalEntry.CANCELLING,
+    JournalEntry.CONTINUED,
+    JournalEntry.FAILED,
+}
 
 
 def shorten(text: str, length: int) -> str:
     """Cut out the middle of a text that is longer than `length`."""
     if len(text) <= length:
         return text
-    start = text[: length // 2] + " [...] "
-    return start + text[len(start) - length :]
+    head = text[: length // 2] + " [...] "
+    tail_length = length - len(head)
+    return head + text[-tail_length:]
 
 
-def new_id() -> str:
-    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
-    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
-
-
-def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) -> bool:
-    """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
-    created_ns = _time_of(id_)
-    return created_ns is not None and abs(time_ns - created_ns) <= age_ns_max
-
-
-@lru_cache(maxsize=1)  # the same id is looked up twice while a task is created
-def _time_of(id_: str) -> int | None:
-    match = GENERATED_ID.fullmatch(id_)
-    if match is None:
-        return None
-    return int(match[1], 16) << 8
+# Options
 
 
 def handler_problem(handler: Task) -> str:
@@ -93,21 +87,42 @@ def handler_problem(handler: Task) -> str:
     return f"on_failure can be nested at most {HANDLER_DEPTH_MAX} deep"
 
 
-def newest_option(tasks: Iterable[Task]) -> tuple[int, str]:
-    """Return the highest feature level that the tasks need and the option that needs it, or (0, "")."""
-    newest = (0, "")
+class Requirement(NamedTuple):
+    """The feature level that a cluster needs for an option. Requirements are ordered by their level."""
+
+    level: int
+    option: str  # as an error message names it
+
+
+_NO_REQUIREMENT: Final = Requirement(0, "")
+_ALLOW_FAILURES: Final = Requirement(levels.TRANSACTIONS, "allow_failures")
+_DEADLINE: Final = Requirement(levels.TRANSACTIONS, "deadline")
+_ON_FAILURE: Final = Requirement(levels.TRANSACTIONS, "on_failure")
+_WORKFLOWS: Final = Requirement(levels.WORKFLOWS, "workflows")
+_HEADERS: Final = Requirement(levels.TASK_INDEX, "the headers of tasks")
+
+
+def newest_option(tasks: Iterable[Task]) -> Requirement:
+    """Return the highest requirement among the options of the tasks and of their failure handlers."""
+    newest = _NO_REQUIREMENT
     for task in tasks:
         if task.headers:
-            return levels.TASK_INDEX, "the headers of tasks"
+            return _HEADERS  # no option needs a higher level
         if task.is_workflow:
-            newest = max(newest, (levels.WORKFLOWS, "workflows"))
+            newest = max(newest, _WORKFLOWS)
+
+        # These three need the same level, so it is enough to name one.
         if task.HasField("on_failure"):
-            newest = max(newest, (levels.TRANSACTIONS, "on_failure"), newest_option([task.on_failure]))
+            handler_requirement = newest_option([task.on_failure])
+            newest = max(newest, _ON_FAILURE, handler_requirement)
         elif task.deadline_ms:
-            newest = max(newest, (levels.TRANSACTIONS, "deadline"))
+            newest = max(newest, _DEADLINE)
         elif task.allow_failures:
-            newest = max(newest, (levels.TRANSACTIONS, "allow_failures"))
+            newest = max(newest, _ALLOW_FAILURES)
     return newest
+
+
+# Attempts
 
 
 def retries(task: Task) -> int:
@@ -131,7 +146,7 @@ def backoff_ms(task: Task, attempt: int) -> int:
 
 def is_record(entry: JournalEntry) -> bool:
     """Whether journal entries of this kind are written by workers, and not by the cluster."""
-    return JournalEntry.STEP <= entry.kind <= JournalEntry.FAILED
+    return entry.kind in _KINDS_WRITTEN_BY_WORKERS
 
 
 def runs_at_most_once(task: Task) -> bool:
@@ -148,6 +163,34 @@ def needs_start(task: Task, is_suspect: bool) -> bool:
     if task.run_timeout_ms or task.heartbeat_timeout_ms:
         return True
     return bool(is_suspect) or runs_at_most_once(task)
+
+
+# Task ids
+
+# A generated id is a time, in units of 256 nanoseconds, followed by 9 random bytes. Both are in hexadecimal.
+GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
+# An id counts as generated only if its timestamp is within this distance of the current time. Failing to recognize a
+# generated id is harmless.
+GENERATED_NS_MAX: Final = 3600 * 10**9
+
+
+def new_id() -> str:
+    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
+    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
+
+
+def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) -> bool:
+    """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
+    created_ns = _time_of(id_)
+    return created_ns is not None and abs(time_ns - created_ns) <= age_ns_max
+
+
+@lru_cache(maxsize=1)  # the same id is looked up twice while a task is created
+def _time_of(id_: str) -> int | None:
+    match = GENERATED_ID.fullmatch(id_)
+    if match is None:
+        return None
+    return int(match[1], 16) << 8
 
 
 def qualified(queue: str, id_: str) -> str:

@@ -4,9 +4,10 @@ A payload never names a class to import. It can only become an instance of a typ
 that are JSON data already are left as they are.
 """
 
+from kvstore.common.codec.decoding import decode
+from kvstore.common.codec.encoding import encode
 from kvstore.common.codec.hints import is_plain, resolve
 from kvstore.common.codec.losses import check_keys, skipped_fields
-from kvstore.common.codec.typed import decode, encode
 from kvstore.common.codec.untyped import decode_untagged, dump_untyped, encode_tagged, encode_untyped, key_warning
 
 __all__ = [

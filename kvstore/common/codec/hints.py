@@ -5,6 +5,7 @@ import sys
 from collections import abc
 from collections.abc import Mapping
 from functools import lru_cache
+from itertools import chain, repeat
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Final, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -13,12 +14,17 @@ from kvstore.common.codec.models import is_model
 _JSON: Final = (str, int, float, bool, NoneType, list, dict, object, Any)
 SEQUENCES: Final = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 # For each annotation of a set, the class of the decoded value
-SETS: Final[dict[Any, type]] = {set: set, frozenset: frozenset, abc.Set: set, abc.MutableSet: set}
+SET_CLASSES: Final[dict[Any, type]] = {set: set, frozenset: frozenset, abc.Set: set, abc.MutableSet: set}
+SETS: Final = frozenset(SET_CLASSES)
+COLLECTIONS: Final = (list, tuple, set, frozenset)  # the classes whose values become JSON lists
 MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping)
 UNIONS: Final = (Union, UnionType)
 # A tagged value of a union has these two fields: its type's name and its data.
 TYPE_FIELD: Final = "$type"
 VALUE_FIELD: Final = "$value"
+# A dict key that could be mistaken for a str is wrapped in an object with this field.
+KEY_FIELD: Final = "$key"
+WRAPPED_KEY_PREFIX: Final = f'{{"{KEY_FIELD}":'
 
 
 def resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
@@ -53,7 +59,7 @@ def unwrap(hint: Any) -> tuple[Any, Any]:
     return hint, get_origin(hint) or hint
 
 
-def kind_of(hint: Any) -> Any:
+def origin_of(hint: Any) -> Any:
     """Return a type without its parameters."""
     return get_origin(hint) or hint
 
@@ -65,7 +71,7 @@ def is_record(kind: type) -> bool:
 @lru_cache(maxsize=1024)
 def field_hints(hint: Any) -> dict[str, Any]:
     """Return the annotations of a class and its bases, with the parameters of a generic class filled in."""
-    kind = kind_of(hint)
+    kind = origin_of(hint)
     type_arguments = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
     fields = {}
     for base in reversed(kind.__mro__):
@@ -106,5 +112,26 @@ def tagged(data: Any, hint: Any) -> dict[str, Any]:
 
 def type_name(hint: Any) -> str:
     arguments = get_args(hint)
-    name = getattr(kind_of(hint), "__name__", str(hint))
+    name = getattr(origin_of(hint), "__name__", str(hint))
     return f"{name}[{','.join(map(type_name, arguments))}]" if arguments else name
+
+
+def is_union_with_str(hint: Any) -> bool:
+    hint, origin = unwrap(hint)
+    return origin in UNIONS and str in union_members(hint)
+
+
+def is_named_tuple(origin: type) -> bool:
+    return hasattr(origin, "_fields")
+
+
+def item_hints(hint: Any, origin: type) -> abc.Iterator[Any] | None:
+    """Return an endless series with the annotation of each item, or None if `hint` is no sequence, set or tuple."""
+    arguments = get_args(hint)
+    has_fixed_length = issubclass(origin, tuple) and ... not in arguments  # tuple[int, str], not tuple[int, ...]
+    if has_fixed_length:
+        declared = field_hints(hint).values() if is_named_tuple(origin) else arguments
+        return chain(declared, repeat(Any))  # surplus items are left unchanged
+    if origin in (tuple, *SEQUENCES, *SETS):
+        return repeat(arguments[0] if arguments else Any)
+    return None

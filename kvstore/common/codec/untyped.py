@@ -4,9 +4,10 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from kvstore.common.codec.hints import UNIONS, is_plain, is_record, kind_of, tagged, union_members, unwrap
+from kvstore.common.codec.decoding import decode
+from kvstore.common.codec.encoding import encode, encode_key
+from kvstore.common.codec.hints import UNIONS, is_plain, is_record, origin_of, tagged, union_members, unwrap
 from kvstore.common.codec.losses import check_keys, unique_dict
-from kvstore.common.codec.typed import decode, encode, encode_key
 
 
 def dump_untyped(value: Any, hint: Any = None) -> bytes:
@@ -84,4 +85,4 @@ def _records_in_union(hint: Any) -> list[Any]:
     union, kind = unwrap(hint)
     if kind not in UNIONS:
         return []
-    return [member for member in union_members(union) if is_record(kind_of(member))]
+    return [member for member in union_members(union) if is_record(origin_of(member))]
