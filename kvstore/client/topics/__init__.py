@@ -3,6 +3,7 @@
 publishing.py     publish, topics and append
 subscribing.py    subscribe, consume and dead_letters
 inbox.py          the messages of one consumer of a group
+receiver.py       that consumer's session and stream
 ordered/          the parts of an ordered subscription
 """
 

@@ -61,7 +61,7 @@ async def _read_message(client: HistoryCalls, task: TaskInfo) -> Message | None:
             kv = change.event.kv
             if change.sub == int(sub) and not kv.erased:
                 # `Message.of` would warn of a deletion, which can be a dead letter too.
-                message = Message._of_key(change, kv.key, kv.value, attempt=1, task="", token=0)
+                message = Message._decode(change, kv.key, kv.value, attempt=1, task="", token=0)
     return message
 
 

@@ -74,6 +74,39 @@ def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
     return None
 
 
+@final
+class _Cursor:
+    """How far a subscription has read (`offset`), and where its next stream starts (`request`)."""
+
+    def __init__(self, request: FollowRequest, offset: Offset) -> None:
+        self.request = request
+        self.offset = offset
+
+    def note_read(self, item: Change | CaughtUp) -> None:
+        if isinstance(item, Change):
+            self.offset = max(self.offset, (item.revision, item.sub))
+
+    def starts_before(self, revision: int) -> bool:
+        return self.request.from_revision < revision
+
+    def skip_pruned(self, retained: TaskSkipPrunedResponse) -> None:
+        if retained.HasField("gap"):
+            self.offset = retained.gap.last_revision, END_OF_REVISION
+        if self.starts_before(retained.from_revision):
+            self._start_at(retained.from_revision)
+
+    def skip_read(self) -> None:
+        """Let the next stream start after the changes that the last one has delivered."""
+        revision, _ = self.offset
+        has_read_changes = revision > 0 and revision >= self.request.from_revision
+        if has_read_changes:
+            self._start_at(next_revision(self.offset))
+
+    def _start_at(self, revision: int) -> None:
+        self.request.from_revision = revision
+        self.request.from_time = 0  # the revision replaces any start time
+
+
 async def follow_past_gaps(
     calls: Calls, name: str, request: FollowRequest, after: Offset
 ) -> AsyncGenerator[list[Change | CaughtUp] | MessagesPruned, None]:
@@ -82,44 +115,33 @@ async def follow_past_gaps(
     This waits while the cluster is unreachable or the user's quota has no room for the stream. After such a wait,
     changes of the last revision may be yielded again.
     """
-    revision_error: RevisionError | None = None  # why the last stream ended, if its revision was unreadable
+    cursor = _Cursor(request, after)
+    retained = await _find_retained_start(calls, name, cursor.offset)
     while True:
-        retained = await _find_retained_start(calls, name, after)
-        if revision_error is not None and retained.from_revision <= request.from_revision:
-            raise revision_error  # there is nothing to skip, so pruning was not the cause
         if retained.HasField("gap"):
             yield MessagesPruned(name, retained.gap.first_revision, retained.gap.last_revision)
-            after = retained.gap.last_revision, END_OF_REVISION
-        if retained.from_revision > request.from_revision:
-            request.from_revision = retained.from_revision
-            request.from_time = 0  # the revision replaces any start time
+        cursor.skip_pruned(retained)
+
         try:
             known_revision = request.from_revision - 1
             stream = follow_lists(calls, request, calls.timeout, known_revision, _ignore_warning)
             async with aclosing(stream) as batches:
                 async for batch in batches:
-                    last = batch[-1]
-                    if isinstance(last, Change):
-                        after = max(after, (last.revision, last.sub))
+                    cursor.note_read(batch[-1])
                     yield batch
-        except RevisionError as error:
-            revision_error = error
+        except RevisionError:
+            retained = await _find_retained_start(calls, name, cursor.offset)
+            if cursor.starts_before(retained.from_revision):
+                continue
+            raise  # there is nothing to skip, so pruning was not the cause
         except (Unavailable, QuotaExceeded, RateLimited) as error:
-            revision_error = None
-            _resume_after(request, after)
+            cursor.skip_read()
             await _pause_after(error)
+        retained = await _find_retained_start(calls, name, cursor.offset)
 
 
 def _ignore_warning(_text: str) -> None:
-    """Ignore a warning that history was pruned. Pruning waits for this subscription, so it affected other topics."""
-
-
-def _resume_after(request: FollowRequest, offset: Offset) -> None:
-    """Move the request's start past `offset`, unless nothing has been read yet."""
-    revision, _ = offset
-    if revision > 0 and revision >= request.from_revision:
-        request.from_revision = next_revision(offset)
-        request.from_time = 0
+    """Ignore the general warning that history was pruned. What this subscription has lost is reported as a gap."""
 
 
 async def _pause_after(error: Exception) -> None:

@@ -22,8 +22,8 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.topics.event_streams import EventStream, VersionConflict
 from kvstore.client.types import Bytes, GetResult, TxnResult, prefix_end
-from kvstore.common import topics
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
+from kvstore.common.topics import id_key, split_key
 from kvstore.pb.keys_pb2 import TopicsRequest
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
@@ -86,54 +86,62 @@ class TopicCalls:
 
         put = PutRequest(key=store_key, value=body)
         with tracing.sending(put, self._calls):
-            if is_conditional:
-                return await self._publish_checked(topic, put, id, expected, timeout)
+            if id:
+                return await self._publish_deduplicated(put, id_key(topic, id), expected, timeout)
+            if expected is not None:
+                return await self._publish_if_version(put, expected, timeout)
             result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)
             return Published(result.header.revision, repeated=False)
 
-    async def _publish_checked(
-        self, topic: str, put: PutRequest, id_: str, expected: int | None, timeout: float | None
+    async def _publish_if_version(self, put: PutRequest, expected: int, timeout: float | None) -> Published:
+        has_version = txn.version(put.key).equals(expected)
+        result = await self._kv.txn([has_version], [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
+        if result.succeeded:
+            return Published(result.header.revision, repeated=False)
+        [key_read] = cast("Sequence[GetResult]", result.responses)
+        raise _version_conflict(expected, key_read)
+
+    async def _publish_deduplicated(
+        self, put: PutRequest, marker: bytes, expected: int | None, timeout: float | None
     ) -> Published:
-        compares = [] if expected is None else [txn.version(put.key).equals(expected)]
-        if id_:
-            result = await self._publish_once(topics.id_key(topic, id_), compares, put, timeout)
-        else:
-            result = await self._kv.txn(compares, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
+        """Publish the message unless its id is already recorded in the key `marker`, so that a retry is safe."""
+        compares = [txn.version(marker).equals(0)]
+        reads = [txn.get(marker)]
+        if expected is not None:
+            compares.append(txn.version(put.key).equals(expected))
+            reads.append(txn.get(put.key, keys_only=True))
+        result = await self._put_with_marker(put, marker, compares, reads, timeout)
         if result.succeeded:
             return Published(result.header.revision, repeated=False)
 
-        # The transaction has read the id's marker first, and the message's key last.
-        reads = cast("Sequence[GetResult]", result.responses)
-        if id_ and reads[0].kvs:
-            marker = reads[0].kvs[0]
-            return Published(marker.create_revision, repeated=True)
-        newest = reads[-1].kvs
-        version = newest[0].version if newest else 0
-        raise VersionConflict("the message's key", expected or 0, version)
+        responses = cast("Sequence[GetResult]", result.responses)
+        marker_read = responses[0]
+        if marker_read.kvs:
+            return Published(marker_read.kvs[0].create_revision, repeated=True)
+        raise _version_conflict(expected or 0, key_read=responses[-1])
 
-    async def _publish_once(
-        self, marker: bytes, compares: list[Compare], put: PutRequest, timeout: float | None
+    async def _put_with_marker(
+        self,
+        put: PutRequest,
+        marker: bytes,
+        compares: Sequence[Compare],
+        reads: Sequence[txn.Request],
+        timeout: float | None,
     ) -> TxnResult:
-        """Publish the message unless its id is already recorded in the key `marker`, so that a retry is safe."""
+        """Write the message and its marker if the comparisons hold. Otherwise run `reads`."""
         while True:
-            lease = await self._id_lease()
-            reads = [txn.get(marker)]
-            if compares:
-                reads.append(txn.get(put.key, keys_only=True))
-            is_new = txn.version(marker).equals(0)
-            request = txn.txn([is_new, *compares], [put, txn.put(marker, lease=lease)], reads)
+            lease = await self._current_marker_lease()
+            request = txn.txn(compares, [put, txn.put(marker, lease=lease)], reads)
             try:
                 return TxnResult.of(await self._calls.repeat(lambda e: e.kv.Txn, request, timeout))
             except NotFound:  # the lease expired while this process was suspended
-                self._marker_lease_until = 0.0  # makes `_id_lease` grant a new one
+                self._marker_lease_until = 0.0  # makes `_current_marker_lease` grant a new one
             except QuotaExceeded as error:
-                exceeded_limit, _, _ = error.message.partition(";")
-                is_limit_on_keys = exceeded_limit.endswith(" keys")
-                if not is_limit_on_keys:
+                if not _is_limit_on_keys(error):
                     raise
                 raise QuotaExceeded(f"{error.message}; each message id counts as a key for 10 to 20 minutes") from None
 
-    async def _id_lease(self) -> int:
+    async def _current_marker_lease(self) -> int:
         """Return the lease for message ID markers. A new lease with a 20-minute TTL is granted every 10 minutes."""
         now = asyncio.get_running_loop().time()
         if now >= self._marker_lease_until:
@@ -168,7 +176,7 @@ class TopicCalls:
 
             key = result.kvs[0].key
             name, _, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
-            if topics.split_key(key) is not None:  # the key is a message, and not a marker
+            if split_key(key) is not None:  # the key is a message, and not a marker
                 names.append(name.decode(errors="replace"))
             first = prefix_end(TOPIC_KEYS + name + b"/")  # skip the rest of this topic
 
@@ -198,9 +206,22 @@ class TopicCalls:
         try:
             return await event_stream.append(events, expected, stores_version=True)
         except PermissionDenied:
+            # The version is stored under STREAM_KEYS, and the user may have access only to the events' own keys.
             last = await event_stream.append(events, expected, stores_version=False)
-        warn(f"without readwrite on {STREAM_KEYS.decode()}STREAM, the numbers of a stream's deleted events are reused")
-        return last
+            version_key = f"{STREAM_KEYS.decode()}STREAM"
+            warn(f"without readwrite on {version_key}, the numbers of a stream's deleted events are reused")
+            return last
+
+
+def _version_conflict(expected: int, key_read: GetResult) -> VersionConflict:
+    version = key_read.kvs[0].version if key_read.kvs else 0
+    return VersionConflict("the message's key", expected, version)
+
+
+def _is_limit_on_keys(error: QuotaExceeded) -> bool:
+    """Return whether the message has the form "kvstore: quota exceeded: ... 1000 keys; ..."."""
+    exceeded_limit, _, _ = error.message.partition(";")
+    return exceeded_limit.endswith(" keys")
 
 
 def _check_expected(expected: object) -> None:

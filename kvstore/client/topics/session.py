@@ -9,13 +9,14 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from enum import Enum, auto
 from typing import Final, Self, final
 
 from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError
+from kvstore.client.keep_alive import KeepAlive
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.lease import LeaseCalls
 from kvstore.client.recipes.session import RETRY_SECONDS, Session, T
 from kvstore.client.topics.throttling import retry_rate_limited
 
@@ -25,11 +26,47 @@ PINGS_PER_TTL: Final = 10
 PING_SECONDS_MAX: Final = 0.5
 # A renewal may be noticed some time after it happened, so trust it for only this fraction of the TTL.
 TRUSTED_PART: Final = 0.8
+RENEWALS_PER_TTL: Final = 4  # while the handler's loop is blocked
+RENEWAL_TIMEOUTS_PER_TTL: Final = 3
 
 
-class _Lease(Enum):
-    ALIVE = auto()
-    IN_DOUBT = auto()  # it may have expired
+@final
+class _LastRenewal:
+    """When the lease was last renewed. Both loops update this, and only ever with the current time."""
+
+    def __init__(self) -> None:
+        self._renewed_at = time.monotonic()
+        self._renewals_seen = 0
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self._renewed_at
+
+    def record(self) -> None:
+        self._renewed_at = time.monotonic()
+
+    def catch_up(self, keep_alive: KeepAlive) -> None:
+        """Record a renewal if the session's ordinary keep-alive has made one since the last call."""
+        if self._renewals_seen != keep_alive.renewals:
+            self.record()
+            self._renewals_seen = keep_alive.renewals
+
+
+@final
+class _Ping:
+    """Detects a blocked event loop. The watchdog sends the ping, and the handler's loop answers it."""
+
+    def __init__(self) -> None:
+        self.is_unanswered = False
+        self.answered_at = time.monotonic()
+
+    def send(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.is_unanswered = True
+        loop.call_soon_threadsafe(self._answer)
+
+    def _answer(self) -> None:
+        self.answered_at = time.monotonic()
+        self.is_unanswered = False
 
 
 @final
@@ -39,17 +76,34 @@ class SubscriptionSession(Session):
     def __init__(self, client: KeysAndLeases, ttl: Duration) -> None:
         super().__init__(client, math.ceil(duration_ms("ttl", ttl) / 1000), outlasts_outages=True)
         self.run_timeout = 0.0  # the handler's run timeout in seconds, or 0 if it has none
-        self.needs_pause = False  # the next delivery must first await `pause`
-        self._is_ping_pending = False
-        self._loop_ran_at = time.monotonic()  # when the handler's loop last ran
-        self._renewed_at = self._loop_ran_at
-        self._renewals_seen = 0  # how many renewals of `_kept`, the session's keep-alive, have been noticed
+        self.needs_pause = False  # set by the watchdog: the next delivery must first await `pause`
+        self._ping = _Ping()
+        self._last_renewal = _LastRenewal()
+
+    @property
+    def _lease_keep_alive(self) -> KeepAlive:
+        """What renews the lease on the handler's loop. `Session` creates it on entering."""
+        assert self._kept is not None
+        return self._kept
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
         watchdog = asyncio.run_coroutine_threadsafe(self._run_watchdog(asyncio.get_running_loop()), loop_thread().loop)
         self._stack.callback(watchdog.cancel)
         return self
+
+    async def open(self) -> None:
+        await self.__aenter__()
+
+    async def close(self) -> None:
+        await self.__aexit__(None, None, None)
+
+    @property
+    def is_client_closed(self) -> bool:
+        return self._is_client_closed
+
+    def raise_if_client_closed(self) -> None:
+        self._check_client()
 
     async def _grant(self) -> int:
         return await retry_rate_limited(super()._grant)
@@ -61,47 +115,39 @@ class SubscriptionSession(Session):
         """Yield to the event loop. If the lease may have expired, wait until it is renewed or known to be lost."""
         await asyncio.sleep(0)
         # This polls, because either of two threads may renew the lease.
-        while self._poll_lease() is _Lease.IN_DOUBT and not self.is_lost:  # noqa: ASYNC110
+        while self._may_have_expired() and not self.is_lost:  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         self.needs_pause = False
 
-    def _poll_lease(self) -> _Lease:
-        """Record any new renewal, and return IN_DOUBT if the last renewal is too old to rely on."""
-        keep_alive = self._kept
-        assert keep_alive is not None
-        if self._renewals_seen != keep_alive.renewals:
-            self._renewed_at = time.monotonic()
-            self._renewals_seen = keep_alive.renewals
+    def _may_have_expired(self) -> bool:
+        self._last_renewal.catch_up(self._lease_keep_alive)
+        return self._last_renewal.age > TRUSTED_PART * self._lease_keep_alive.ttl
 
-        age = time.monotonic() - self._renewed_at
-        return _Lease.IN_DOUBT if age > TRUSTED_PART * keep_alive.ttl else _Lease.ALIVE
+    # The watchdog, which runs on the background loop
 
-    def _receive_ping(self) -> None:
-        self._loop_ran_at = time.monotonic()
-        self._is_ping_pending = False
-
-    async def _run_watchdog(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Ping the handler's loop, and renew the lease while a ping is unanswered. Runs on the background loop."""
-        assert self._kept is not None
-        ttl = self._kept.ttl
-        second_client = None
+    async def _run_watchdog(self, handler_loop: asyncio.AbstractEventLoop) -> None:
+        ttl = self._lease_keep_alive.ttl
+        connect = self.client._connect_again  # creates a second client; None if the program supplies its own channels
+        second_client: LeaseCalls | None = None
         async with AsyncExitStack() as stack:
-            while not (self.is_lost or loop.is_closed()):
-                if self._poll_lease() is _Lease.IN_DOUBT or self._is_ping_pending:
+            while not (self.is_lost or handler_loop.is_closed()):
+                is_blocked = self._ping.is_unanswered
+                if self._may_have_expired() or is_blocked:
                     self.needs_pause = True
-                if not self._is_ping_pending:
-                    self._is_ping_pending = True
-                    loop.call_soon_threadsafe(self._receive_ping)
-                elif self._should_renew(ttl) and self.client._connect_again is not None:
-                    if second_client is None:
-                        second_client = await stack.enter_async_context(self.client._connect_again())
-                    with suppress(ClientError):
-                        await second_client.lease_keep_alive_once(self.lease, timeout=ttl / 3)
-                        self._renewed_at = time.monotonic()
+
+                if not is_blocked:
+                    self._ping.send(handler_loop)
+                elif connect is not None and self._should_renew(ttl):
+                    second_client = second_client or await stack.enter_async_context(connect())
+                    await self._renew(second_client, ttl)
                 await asyncio.sleep(min(ttl / PINGS_PER_TTL, PING_SECONDS_MAX))
 
     def _should_renew(self, ttl: int) -> bool:
-        now = time.monotonic()
-        is_due = now - self._renewed_at > ttl / 4
-        blocked_seconds_max = self.run_timeout or BLOCKED_SECONDS_MAX
-        return is_due and now - self._loop_ran_at < blocked_seconds_max
+        is_due = self._last_renewal.age > ttl / RENEWALS_PER_TTL
+        blocked_seconds = time.monotonic() - self._ping.answered_at
+        return is_due and blocked_seconds < (self.run_timeout or BLOCKED_SECONDS_MAX)
+
+    async def _renew(self, client: LeaseCalls, ttl: int) -> None:
+        with suppress(ClientError):  # the watchdog's next round tries again
+            await client.lease_keep_alive_once(self.lease, timeout=ttl / RENEWAL_TIMEOUTS_PER_TTL)
+            self._last_renewal.record()

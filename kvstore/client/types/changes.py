@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final, cast
 
 from kvstore.client.logs import warn
 from kvstore.client.types.events import Event
@@ -61,8 +61,15 @@ class Change:
         )
 
 
+_NOT_DECODED: Final = cast(Change, None)  # stands in for a lazy `change` while its message is constructed
+
+
 class _LazyChange:
-    """Builds a message's `change` lazily. It accounts for most of a message's cost, and few consumers need it."""
+    """Decodes `Message.change` on first use. It accounts for most of a message's cost, and few consumers need it.
+
+    `change` is a public field of the dataclass, so it cannot be a property. Instead, `Message._of_attempt` leaves its
+    slot empty. Python then calls `__getattr__`, which fills the slot from `_encoded_change`.
+    """
 
     __slots__ = ("_encoded_change",)
 
@@ -96,22 +103,25 @@ class Message(_LazyChange):
         kv = change.event.kv
         if change.event.type == "DELETE" and topics.split_key(kv.key):
             warn("this change is the deletion of a topic's key, and not a message; check `change.event.type`")
-        return cls._of_key(change, kv.key, kv.value, attempt, task, token)
+        return cls._decode(change, kv.key, kv.value, attempt, task, token)
 
     @classmethod
     def _of_attempt(cls, attempt: tasks_pb2.TaskAttempt) -> Message:
+        """Return the message that a consumer group delivers with this attempt. Its `change` is decoded lazily."""
         change = attempt.change
         kv = change.event.kv
-        message = cls._of_key(None, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
+        message = cls._decode(_NOT_DECODED, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
+
         object.__delattr__(message, "change")  # the first access then goes to `_LazyChange.__getattr__`
         # Keep the change as bytes, because the protobuf object would keep the whole response in memory.
         object.__setattr__(message, "_encoded_change", change.SerializeToString())
         return message
 
     @classmethod
-    def _of_key(cls, change: Any, key: bytes, value: bytes, attempt: int, task: str, token: int) -> Message:
+    def _decode(cls, change: Change, key: bytes, value: bytes, attempt: int, task: str, token: int) -> Message:
+        """Split a stored key into the topic and the ordering key, and its value into the body and the headers."""
         topic_and_key = topics.split_key(key)
-        if topic_and_key is None:
+        if topic_and_key is None:  # an ordinary key
             return cls(change, "", key, value, {}, attempt, task, token)
         topic, message_key = topic_and_key
         body, headers = topics.decode(value)

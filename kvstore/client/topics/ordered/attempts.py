@@ -98,7 +98,7 @@ class Attempts:
     async def finish(self) -> None:
         """Record that the handler returned without crashing. Also drop the failure counts of committed changes."""
         if self._recorded_start is not None:
-            await self._turn.flush_acks()
+            await self._turn.acks.flush()
             started = self._recorded_start
             self._recorded_start = None
             if started > self._turn.committed_offset:  # for a committed change, a leftover record is harmless

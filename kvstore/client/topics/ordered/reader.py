@@ -12,7 +12,7 @@ from kvstore.client.errors import MessagesPruned
 from kvstore.client.history import CaughtUp
 from kvstore.client.logs import Logger
 from kvstore.client.topics.gaps import follow_past_gaps
-from kvstore.client.topics.ordered.turn import NO_OFFSET
+from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
 from kvstore.client.types import Change
 from kvstore.common.offsets import Offset, next_revision
 from kvstore.common.reserved import SUBSCRIPTION_KEYS

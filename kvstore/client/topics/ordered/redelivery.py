@@ -8,6 +8,7 @@ changes. The worker's stream also tells the subscriber when the queue is paused.
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, final
 
@@ -15,6 +16,7 @@ from kvstore.client import txn
 from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.tasks.work import WorkStream
 from kvstore.client.topics.failures import PRUNED
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change
@@ -27,19 +29,32 @@ log = Logger(__name__)
 REOPEN_SECONDS: Final = 5.0  # the pause before a stream that has failed is opened again
 
 
+@dataclass(slots=True)
+class _Attempt:
+    task_id: str
+    token: int
+    is_open: bool = True  # until the attempt is acknowledged, has failed, or is released
+
+
 @final
 class Redelivery:
-    """A worker that holds one retried dead letter at a time."""
+    """A worker that holds one retried dead letter at a time, for as long as the subscriber has the lock (`Turn`)."""
 
     def __init__(self, turn: Turn, tasks: TaskCalls, name: str) -> None:
         self.next_attempt: TaskAttempt | None = None  # a retried dead letter that is assigned but not yet delivered
         self.change: Change | None = None  # the change that was delivered last
-        self.is_attempt_open = False  # True until `change` is acknowledged or reported as failed
-        self._attempt = TaskAttempt()  # the attempt that delivered `change`
+        self._attempt: _Attempt | None = None  # the newest attempt, to which `change` belongs
         self._turn = turn
         self._tasks = tasks
         self._queue = SUBSCRIPTION_QUEUE + name
-        self._stream = tasks.work(turn.session.lease, [self._queue], capacity=1, reports_starts=True)
+        self._stream = self._open_stream()
+
+    @property
+    def is_attempt_open(self) -> bool:
+        return self._attempt is not None and self._attempt.is_open
+
+    def _open_stream(self) -> WorkStream:
+        return self._tasks.work(self._turn.session.lease, [self._queue], capacity=1, reports_starts=True)
 
     async def watch(self) -> None:
         """Receive assignments. Run this in the background."""
@@ -48,67 +63,72 @@ class Redelivery:
                 async for response in self._stream:
                     await self._receive(response)
             await asyncio.sleep(REOPEN_SECONDS)
-            self._stream = self._tasks.work(self._turn.session.lease, [self._queue], capacity=1, reports_starts=True)
+            self._stream = self._open_stream()
 
     async def _receive(self, response: TaskWorkResponse) -> None:
         if response.HasField("is_paused"):
             self._turn.is_paused = response.is_paused
             self._turn.wakeup.set()
         for attempt in response.attempts:
-            if attempt.token != self._attempt.token:  # assignments are resent after a reconnect
+            is_resent = self._attempt is not None and attempt.token == self._attempt.token  # as after a reconnect
+            if not is_resent:
                 self.next_attempt = attempt
                 self._turn.wakeup.set()
-        if self._attempt.token in response.cancelled:
+        if self._attempt is not None and self._attempt.token in response.cancelled:
             await self.fail("cancelled")
 
     async def start_next(self) -> Change | None:
         """Start the attempt of the waiting change, and return the change. Returns None if it cannot be delivered."""
-        assert self.next_attempt is not None
-        self._attempt = self.next_attempt
+        assignment = self.next_attempt
+        assert assignment is not None
         self.next_attempt = None
         self.change = None
-        self.is_attempt_open = True  # set first, since `fail` does nothing otherwise
-        if not self._attempt.HasField("change"):
-            log.warning("dead-lettering a message", id=self._attempt.task.id, reason=PRUNED)
+        self._attempt = _Attempt(assignment.task.id, assignment.token)
+        if not assignment.HasField("change"):
+            log.warning("dead-lettering a message", id=assignment.task.id, reason=PRUNED)
             await self.fail(PRUNED, is_final=True)
-        elif await self._turn.session.run(self._stream.start(self._attempt)):
-            self.change = Change.of(self._attempt.change)
-        self.is_attempt_open = self.change is not None
+            return None
+
+        has_started = await self._turn.session.run(self._stream.start(assignment))
+        if has_started:
+            self.change = Change.of(assignment.change)
+        self._attempt.is_open = has_started
         return self.change
 
-    async def done(
+    async def acknowledge(
         self, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         """Acknowledge `change` with these writes. Returns False if a comparison fails or the attempt is over."""
-        id_ = self._attempt.task.id
-        token = self._attempt.token
+        assert self._attempt is not None
         request = txn.txn(compares, operations)
+        send = partial(self._tasks.complete, self._attempt.task_id, self._attempt.token, txn=request, tasks=tasks)
         try:
-            outcome = await self._turn.session.retry(lambda: self._tasks.complete(id_, token, txn=request, tasks=tasks))
+            outcome = await self._turn.session.retry(send)
         except StaleAttempt:
-            self.is_attempt_open = False
+            self._attempt.is_open = False
             return False
-        self.is_attempt_open = not outcome.completed
+        self._attempt.is_open = not outcome.completed
         return outcome.completed
 
     async def fail(self, error: str, *, is_final: bool = False, delay: float | None = None) -> None:
-        if self.is_attempt_open:
-            id_ = self._attempt.task.id
-            token = self._attempt.token
-            self.is_attempt_open = False
-            with suppress(PreconditionFailed):  # the attempt is over already
-                fail = partial(self._tasks.fail, id_, token, error, is_final=is_final, delay=delay)
-                await self._turn.session.retry(fail)
+        """Report that the open attempt has failed, if there is one."""
+        attempt = self._attempt
+        if attempt is None or not attempt.is_open:
+            return
+        attempt.is_open = False
+        send = partial(self._tasks.fail, attempt.task_id, attempt.token, error, is_final=is_final, delay=delay)
+        with suppress(PreconditionFailed):  # the attempt is over already
+            await self._turn.session.retry(send)
 
     async def release(self) -> None:
         """Return the assigned dead letters to the queue, without counting an attempt."""
-        assigned = []
-        if self.is_attempt_open:
-            assigned.append(self._attempt)
-        if self.next_attempt is not None:
-            assigned.append(self.next_attempt)
-        self.is_attempt_open = False
+        waiting = self.next_attempt
+        if self._attempt is not None and self._attempt.is_open:
+            self._attempt.is_open = False
+            await self._release(self._attempt.task_id, self._attempt.token)
+        if waiting is not None:
+            await self._release(waiting.task.id, waiting.token)
 
-        for attempt in assigned:
-            with suppress(PreconditionFailed):
-                await self._tasks.fail(attempt.task.id, attempt.token, is_released=True, is_leaving=True)
+    async def _release(self, task_id: str, token: int) -> None:
+        with suppress(PreconditionFailed):  # the attempt is over already
+            await self._tasks.fail(task_id, token, is_released=True, is_leaving=True)

@@ -15,19 +15,19 @@ class RunTimer:
         """seconds: the subscription's `run_timeout`, or 0 if it has none."""
         self.seconds = seconds
         self.is_enabled = seconds != 0
-        self.countdown: asyncio.Task[None] | None = None  # the timer's task while it sleeps
-        self.expiry: asyncio.Task[None] | None = None  # the same task once it has begun to run the handler
+        self.sleeping_task: asyncio.Task[None] | None = None  # the timer's task while it sleeps
+        self.handler_task: asyncio.Task[None] | None = None  # the same task once it has begun to run the handler
 
     def start(self, change: Change, on_expiry: Callable[[Change], Awaitable[None]]) -> None:
-        self.countdown = asyncio.create_task(self._run(change, on_expiry))
+        self.sleeping_task = asyncio.create_task(self._run(change, on_expiry))
 
     def stop(self) -> None:
-        if self.countdown is not None:
-            self.countdown.cancel()
-            self.countdown = None
+        if self.sleeping_task is not None:
+            self.sleeping_task.cancel()
+            self.sleeping_task = None
 
     async def _run(self, change: Change, on_expiry: Callable[[Change], Awaitable[None]]) -> None:
         await asyncio.sleep(self.seconds)
-        self.expiry = self.countdown
-        self.countdown = None
+        self.handler_task = self.sleeping_task
+        self.sleeping_task = None
         await on_expiry(change)

@@ -1,0 +1,151 @@
+"""Commits an ordered subscription's offset exactly once, together with the program's writes and tasks.
+
+    if    the lock is held, the stored offset is unchanged, and the program's comparisons hold
+    then  store the new offset, apply the writes, and submit the tasks
+
+A request that got no response may still arrive after its retry. Comparing the stored offset lets only one of the two
+succeed. So a failed transaction proves nothing: the offset is reloaded to see whether an earlier try has moved it.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, final
+
+from kvstore.client import txn
+from kvstore.client.errors import (
+    ClientError,
+    RateLimited,
+    Unavailable,
+)
+from kvstore.client.logs import warn
+from kvstore.client.task_ids import warn_if_reused
+from kvstore.client.tasks import Submitted, TaskCalls
+from kvstore.client.topics.failures import ALREADY_DONE, count_failure
+from kvstore.client.topics.ordered.stored_offset import StoredOffset
+from kvstore.client.topics.session import SubscriptionSession
+from kvstore.common.offsets import Offset, encode_offset
+from kvstore.pb.rpc_pb2 import Compare
+from kvstore.pb.tasks_pb2 import Task
+
+RETRY_SECONDS: Final = 0.2
+
+
+@final
+class Committer:
+    """Moves the offset forward, one commit at a time."""
+
+    def __init__(
+        self,
+        session: SubscriptionSession,
+        tasks: TaskCalls,
+        name: str,
+        stored: StoredOffset,
+        *,
+        compare_lock_held: Callable[[], Compare],
+        reload_offset: Callable[[], Awaitable[None]],
+    ) -> None:
+        """reload_offset: updates `stored`. It raises SessionExpired if another subscriber has taken over."""
+        self._client = session.client
+        self._tasks = tasks
+        self._name = name
+        self._stored = stored
+        self._compare_lock_held = compare_lock_held
+        self._reload_offset = reload_offset
+        # The offset and the writes of the last `advance`, kept to recognise a repeated call.
+        self._last_commit: tuple[Offset, list[txn.Operation]] | None = None
+        self._commit_mutex = asyncio.Lock()  # serializes commits, since each one compares the previous offset
+
+    async def advance(
+        self,
+        offset: Offset,
+        operations: Sequence[txn.AnyRequest] = (),
+        compares: Sequence[Compare] = (),
+        tasks: Sequence[Task] = (),
+    ) -> bool:
+        """Commit an offset with the writes. Returns False if a comparison fails or the lock is lost."""
+        async with self._commit_mutex:
+            writes: list[txn.Operation] = [*operations, *tasks]
+            if offset > self._stored.offset:
+                self._last_commit = (offset, writes)
+            elif writes:
+                self._report_dropped_writes(offset, writes)
+            return await self._commit_with_retries(offset, operations, compares, tasks)
+
+    async def _commit_with_retries(
+        self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        failures = 0
+        while self._stored.offset < offset:
+            self._stored.last_sent = offset
+            try:
+                if not await self._try_commit(offset, operations, compares, tasks):
+                    return False
+            except RateLimited as error:
+                await asyncio.sleep(error.retry_after)
+            except ClientError as error:
+                if not (error.outcome_unknown or isinstance(error, Unavailable)):
+                    raise
+                failures = count_failure(failures, self._name, error)
+                await asyncio.sleep(RETRY_SECONDS)
+                await self._reload_offset()  # ends the loop if the commit was applied after all
+        return True
+
+    def _report_dropped_writes(self, offset: Offset, writes: list[txn.Operation]) -> None:
+        """Report writes that are dropped because their offset is already committed.
+
+        Raises ValueError if a later offset is committed too. Otherwise warns, unless the writes repeat the last commit.
+        """
+        if offset < self._stored.offset:
+            revision, _ = offset
+            raise ValueError(f"subscription offset has already advanced past the change at revision {revision}")
+        if (offset, writes) != self._last_commit:
+            warn(ALREADY_DONE)
+
+    async def _try_commit(
+        self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
+    ) -> bool:
+        """Store the offset, unless an earlier request has already done so. Returns whether the offset has moved."""
+        offset_before = self._stored.offset
+        value = encode_offset(offset)
+        when = [self._compare_lock_held(), self._stored.compare_unchanged(), *compares]
+        then = [txn.put(self._stored.key, value), *operations]
+        if not tasks:
+            result = await self._client.txn(when, then)
+            await self._record_outcome(offset, value, result.succeeded)
+            return self._stored.offset != offset_before
+
+        submitted = await self._tasks.submit(tasks, txn.txn(when, then))
+        succeeded = submitted.txn is not None and submitted.txn.succeeded
+        if succeeded or not submitted.duplicates:
+            _warn_of_duplicates(tasks, submitted)
+        else:
+            await self._reload_offset()
+            if self._stored.offset != offset_before:
+                return True  # an earlier try of this commit has created the tasks
+            succeeded = await self._commit_without_duplicates(when, then, tasks, submitted)
+        await self._record_outcome(offset, value, succeeded)
+        return self._stored.offset != offset_before
+
+    async def _commit_without_duplicates(
+        self, when: Sequence[Compare], then: Sequence[txn.AnyRequest], tasks: Sequence[Task], submitted: Submitted
+    ) -> bool:
+        """Commit although unrelated tasks have the same ids. Unlike `submit`, `Client.txn` skips such duplicates."""
+        all_tasks_exist = submitted.repeated
+        if all_tasks_exist:
+            # Leave the tasks out, because tasks in `Client.txn` need feature level 4.
+            result = await self._client.txn(when, then)
+            _warn_of_duplicates(tasks, submitted)
+        else:
+            result = await self._client.txn(when, [*then, *tasks])
+        return result.succeeded
+
+    async def _record_outcome(self, offset: Offset, value: bytes, succeeded: bool) -> None:
+        if succeeded:
+            self._stored.update(offset, value)
+        else:
+            self._stored.last_sent = None
+            await self._reload_offset()
+
+
+def _warn_of_duplicates(tasks: Sequence[Task], submitted: Submitted) -> None:
+    warn_if_reused(task for task in tasks if task.id in submitted.duplicates)
