@@ -56,7 +56,7 @@ async def commit(
     if ops.reads_only(transaction):
         send = calls.read  # a read is safe to retry without an idempotency key
 
-    with tracing.sending(transaction, calls, has_own_key=idempotency_key is not None):
+    with tracing.sending(transaction, calls, has_idempotency_key=idempotency_key is not None):
         if isinstance(transaction, KeysTxnRequest):
             call = with_upgrade_hint(send(lambda e: e.keys.Txn, transaction, timeout))
         else:
@@ -75,7 +75,7 @@ async def _submit_with_transaction(
             # A program that repeats the call generates new ids, but the same key requires an identical request.
             task.ClearField("id")  # the cluster then chooses the id
 
-    with tracing.sending(request, calls, has_own_key=idempotency_key is not None):
+    with tracing.sending(request, calls, has_idempotency_key=idempotency_key is not None):
         response = await calls.mutate(lambda e: e.tasks.Submit, request, timeout, key=idempotency_key)
 
     has_succeeded = response.txn.succeeded or response.keys_txn.succeeded  # only one of the two fields is set

@@ -1,4 +1,14 @@
-"""Formats the error that the cluster stores for a task, a step, a run or a message."""
+"""Formats the error that the cluster stores for a task, a step, a run or a message.
+
+Python formats a traceback as a list of *parts*. They are joined into *blocks*, such as a frame with its source line.
+A traceback that is too long keeps its outermost blocks, its innermost blocks, and the exception's line:
+
+    Traceback (most recent call last):
+      File "shop.py", line 9, in checkout
+      [...]
+      File "bank.py", line 4, in charge
+    ValueError: the card has expired
+"""
 
 import asyncio
 import os
@@ -10,6 +20,7 @@ from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
 # The maximum length of an exception's message, or of any other single part of a stored error.
 MESSAGE_LENGTH_MAX: Final = 2000
+OUTERMOST_LENGTH_MAX: Final = ERROR_LENGTH_MAX // 5  # the innermost frames say more, and get the rest
 LEFT_OUT: Final = "  [...]\n"
 # The exception's line is found by this many leading characters, because the rest may have been cut out.
 SUMMARY_LENGTH: Final = 80
@@ -21,7 +32,7 @@ _ASYNCIO_FOLDER: Final = os.path.dirname(asyncio.__file__) + os.sep
 def stored_error(error: BaseException) -> str:
     """Return a traceback without the frames of kvstore and asyncio. If it is too long, whole frames are left out."""
     parts, exception_line = _format(error, hidden=(_KVSTORE_FOLDER, _ASYNCIO_FOLDER))
-    blocks = _join_frames(parts)
+    blocks = _shortened_blocks(parts)
     if sum(map(len, blocks)) <= ERROR_LENGTH_MAX:
         return "".join(blocks)
 
@@ -38,14 +49,16 @@ def stored_error(error: BaseException) -> str:
 def full_traceback(error: BaseException, length: int) -> str:
     """Return the traceback with all frames, for a log."""
     parts, _ = _format(error, hidden=())
-    text = "".join(shorten(part, length // 2) for part in parts)
+    part_length_max = length // 2  # so that a huge message leaves room for the frames
+    text = "".join(shorten(part, part_length_max) for part in parts)
     return shorten(text, length)
 
 
-def _join_frames(parts: list[str]) -> list[str]:
-    """Join the lines of each stack frame into one block, so that a frame is kept or left out as a whole.
+def _shortened_blocks(parts: list[str]) -> list[str]:
+    """Make a block of at most MESSAGE_LENGTH_MAX from each frame, and from each other part.
 
-    The traceback of a failed workflow step is attached as an exception note, which Python formats line by line.
+    A frame is usually one part. But a failed workflow step's traceback is an exception note, in which each line is a
+    part. Those lines are joined, or a frame could be kept without its source line.
     """
     blocks: list[str] = []
     for part in parts:
@@ -59,28 +72,34 @@ def _join_frames(parts: list[str]) -> list[str]:
 
 def _blocks_to_keep(blocks: list[str], exception_line: str) -> set[int]:
     """Return the indexes of the blocks that fit: the exception's line, some outermost frames, and the innermost."""
-    indexes = range(len(blocks))
-    mentions = [index for index in indexes if exception_line[:SUMMARY_LENGTH] in blocks[index]]
-    exception_index = max(mentions, default=indexes[-1])
-    kept = {exception_index}
+    exception_index = _exception_index(blocks, exception_line)
+    others = [index for index in range(len(blocks)) if index != exception_index]
+    outermost = _take_while_fits(blocks, others, OUTERMOST_LENGTH_MAX)
 
-    def keep(order: Iterable[int], room: int) -> int:
-        """Keep blocks until one does not fit, and return their length."""
-        length = 0
-        for index in order:
-            if index in kept:
-                continue
-            if length + len(blocks[index]) > room:
-                break
-            kept.add(index)
-            length += len(blocks[index])
-        return length
+    kept = {exception_index, *outermost}
+    kept_length = sum(len(blocks[index]) for index in kept)
+    markers_length = 2 * len(LEFT_OUT)  # there may be a gap on each side of the exception's line
+    remaining = others[len(outermost) :]
+    innermost = _take_while_fits(blocks, reversed(remaining), ERROR_LENGTH_MAX - kept_length - markers_length)
+    return kept.union(innermost)
 
-    # Reserve room for two LEFT_OUT markers, one on each side of the exception's line.
-    room = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[exception_index])
-    outermost_length = keep(indexes, room=ERROR_LENGTH_MAX // 5)
-    keep(reversed(indexes), room=room - outermost_length)
-    return kept
+
+def _exception_index(blocks: list[str], exception_line: str) -> int:
+    """Return the index of the last block that has the exception's line, or else of the last block."""
+    summary = exception_line[:SUMMARY_LENGTH]
+    mentions = [index for index, block in enumerate(blocks) if summary in block]
+    return max(mentions, default=len(blocks) - 1)
+
+
+def _take_while_fits(blocks: list[str], indexes: Iterable[int], room: int) -> list[int]:
+    """Return the leading `indexes` whose blocks together have at most `room` characters."""
+    taken = []
+    for index in indexes:
+        room -= len(blocks[index])
+        if room < 0:
+            break
+        taken.append(index)
+    return taken
 
 
 def _format(error: BaseException, hidden: tuple[str, ...]) -> tuple[list[str], str]:

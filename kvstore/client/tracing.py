@@ -27,7 +27,6 @@ log = Logger(__name__)
 
 Span: TypeAlias = Any
 _Request: TypeAlias = TaskSubmitRequest | TaskCompleteRequest | AnyTxn | PutRequest
-_Batches: TypeAlias = dict[tuple[str, bool], list[Any]]  # tasks or puts, by destination and whether that is a queue
 
 REQUEST_BYTES: Final = 1536 << 10  # the default limit on a request, which applies until the member's is known
 FRAMING_BYTES: Final = 16  # at most this much is added to a header's name and value when it is encoded
@@ -78,14 +77,16 @@ def adopt(headers: Mapping[str, str]) -> None:
 
 
 def set_error(span: Span, error: BaseException | str, kind: str = "_OTHER") -> None:
+    """Mark the span as failed. `kind` is the type of an error that is given as text."""
     from opentelemetry.trace import StatusCode
 
     if isinstance(error, BaseException):
         span.record_exception(error)
-        kind = _error_type(error)
-        error = type(error).__qualname__
-    span.set_attribute("error.type", kind)
-    span.set_status(StatusCode.ERROR, error)
+        span.set_attribute("error.type", _error_type(error))
+        span.set_status(StatusCode.ERROR, type(error).__qualname__)
+    else:
+        span.set_attribute("error.type", kind)
+        span.set_status(StatusCode.ERROR, error)
 
 
 def _error_type(error: BaseException) -> str:
@@ -108,91 +109,109 @@ def _attributes(operation: str, destination: str) -> dict[str, Any]:
 # Producers
 
 
-def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> AbstractContextManager[None]:
+def sending(request: _Request, calls: Calls, *, has_idempotency_key: bool = False) -> AbstractContextManager[None]:
     """Add the trace context to a request's tasks and messages, with a `send` span for each queue and topic.
 
     Headers that would take the request, a task or a failure handler past its limit are left out.
 
-    has_own_key: the program may repeat the request under its idempotency key, in another trace. The cluster compares
-        the two requests. It ignores only the trace context of tasks, and only from feature level 7 on.
+    has_idempotency_key: the program may repeat the request in another trace, and the cluster requires the two
+        requests to be equal. So add a context only where the cluster ignores it: to tasks, from feature level 7 on.
     """
     if tracer() is None:
         return UNTRACED
-    batches = _by_destination(request)
-    if has_own_key:
-        for destination, is_queue in list(batches):
-            is_context_ignored = is_queue and calls.is_at_level(levels.TASK_INDEX)
-            if not is_context_ignored:
-                del batches[destination, is_queue]
 
-    request_bytes_max = calls.limits.request_bytes or REQUEST_BYTES
-    return _sending(batches, request_bytes_max - request.ByteSize())
+    traces_tasks = not has_idempotency_key or calls.is_at_level(levels.TASK_INDEX)
+    # Headers change the stored value of a message, so a message does not start a trace of its own.
+    traces_messages = not has_idempotency_key and is_in_trace()
+    tasks = _untraced_tasks(request) if traces_tasks else {}
+    messages = _untraced_messages(request) if traces_messages else {}
+
+    item_count = sum(map(len, tasks.values())) + sum(map(len, messages.values()))
+    free_bytes = (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize()
+    return _send_spans(tasks, messages, _header_room(free_bytes, item_count))
+
+
+def _header_room(free_bytes: int, item_count: int) -> int:
+    """Return how many bytes of headers each task or message may get."""
+    if not item_count:
+        return 0
+    # An item has one share for its headers, one for their copy in a failure handler, and one for what the member adds.
+    shares = 3 * item_count
+    return min(free_bytes // shares, HEADER_BYTES_MAX)
 
 
 @contextmanager
-def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
-
-    # Divide the request's free bytes into three shares per item: one for the item's trace headers, one for the copy in
-    # a task's failure handler, and one as a margin for what the member adds.
-    shares = 3 * sum(map(len, batches.values()))
-    room = min(free_bytes // shares, HEADER_BYTES_MAX) if shares else 0
-    spans = []
+def _send_spans(
+    tasks_by_queue: dict[str, list[Task]], puts_by_topic: dict[str, list[AnyPut]], room: int
+) -> Iterator[None]:
+    """Keep a span open for each queue and topic, and add that span's context to what is sent there."""
     with ExitStack() as stack:
-        for (destination, is_queue), batch in batches.items():
-            span = _start_sending(destination, is_queue, batch)
-            spans.append(span)
-            stack.callback(span.end)
+        for queue, tasks in tasks_by_queue.items():
+            identity = {"messaging.message.id": tasks[0].id, "kvstore.task.name": tasks[0].name}
+            span = stack.enter_context(_send_span(queue, len(tasks), identity))
+            headers = _headers_that_fit(carrier(span), room)
+            for task in tasks:
+                _add_to_task(task, headers)
 
-            headers = _fitting(carrier(span), room)
-            add_headers = _add_to_task if is_queue else _add_to_message
-            for item in batch:
-                add_headers(item, headers)
-        try:
-            yield
-        except Exception as error:
-            for span in spans:
-                set_error(span, error)
-            raise
+        for topic, puts in puts_by_topic.items():
+            span = stack.enter_context(_send_span(topic, len(puts), identity={}))
+            headers = _headers_that_fit(carrier(span), room)
+            for put in puts:
+                _add_to_message(put, headers)
+        yield
 
 
-def _start_sending(destination: str, is_queue: bool, batch: list[Any]) -> Span:
+@contextmanager
+def _send_span(destination: str, item_count: int, identity: dict[str, str]) -> Iterator[Span]:
+    """identity: the attributes that describe the item, if there is only one."""
     from opentelemetry.trace import SpanKind
 
     attributes = _attributes("send", destination)
-    if len(batch) > 1:
-        attributes["messaging.batch.message_count"] = len(batch)
-    elif is_queue:
-        attributes["messaging.message.id"] = batch[0].id
-        attributes["kvstore.task.name"] = batch[0].name
-    return tracer().start_span(f"send {destination}", kind=SpanKind.PRODUCER, attributes=attributes)
+    if item_count > 1:
+        attributes["messaging.batch.message_count"] = item_count
+    else:
+        attributes.update(identity)
+
+    span = tracer().start_span(f"send {destination}", kind=SpanKind.PRODUCER, attributes=attributes)
+    try:
+        yield span
+    except Exception as error:
+        set_error(span, error)
+        raise
+    finally:
+        span.end()
 
 
-def _by_destination(request: _Request) -> _Batches:
-    """Return the tasks and the puts of messages that have no trace context yet."""
-    batches: _Batches = defaultdict(list)
+def _untraced_tasks(request: _Request) -> dict[str, list[Task]]:
+    """Return the tasks that have no trace context yet, by queue."""
+    tasks: dict[str, list[Task]] = defaultdict(list)
     for task in getattr(request, "tasks", ()):
         if not task.trace_context:
-            batches[task.queue or "default", True].append(task)
-    # Headers change the stored value of a message, so a message does not start a trace of its own.
-    if is_in_trace():
-        for put in _puts_of(request):
-            topic_and_key = topics.split_key(put.key)
-            if topic_and_key is None or put.ignore_value:
-                continue
-            topic, _ = topic_and_key
-            _, headers = topics.decode(put.value)
-            if "traceparent" not in headers:
-                batches[topic, False].append(put)
-    return batches
+            tasks[task.queue or "default"].append(task)
+    return tasks
+
+
+def _untraced_messages(request: _Request) -> dict[str, list[AnyPut]]:
+    """Return the puts of the messages that have no trace context yet, by topic."""
+    puts: dict[str, list[AnyPut]] = defaultdict(list)
+    for put in _puts_of(request):
+        topic_and_key = topics.split_key(put.key)
+        if topic_and_key is None or put.ignore_value:
+            continue
+        topic, _ = topic_and_key
+        _, headers = topics.decode(put.value)
+        if "traceparent" not in headers:
+            puts[topic].append(put)
+    return puts
 
 
 def _puts_of(request: _Request) -> list[AnyPut]:
     if isinstance(request, PutRequest):
         return [request]
-    return [op.request_put for op in all_ops(txn_of(request))]
+    return [op.request_put for op in all_ops(txn_of(request)) if op.HasField("request_put")]
 
 
-def _fitting(headers: dict[str, str], room: int) -> dict[str, str]:
+def _headers_that_fit(headers: dict[str, str], room: int) -> dict[str, str]:
     """Return the headers that fit into `room` bytes. `traceparent` has priority."""
     fitting: dict[str, str] = {}
     names = sorted(headers, key=lambda name: name != "traceparent")
@@ -213,7 +232,7 @@ def _add_to_task(task: Task, headers: dict[str, str]) -> None:
     for name, value in headers.items():
         task.trace_context.add(name=name, value=value)
     if task.HasField("on_failure") and not task.on_failure.trace_context:
-        for name, value in _fitting(headers, HANDLER_BYTES_MAX - task.on_failure.ByteSize()).items():
+        for name, value in _headers_that_fit(headers, HANDLER_BYTES_MAX - task.on_failure.ByteSize()).items():
             task.on_failure.trace_context.add(name=name, value=value)
 
 
@@ -225,15 +244,18 @@ def _add_to_message(put: AnyPut, headers: dict[str, str]) -> None:
         put.value = topics.encode(value, headers | own_headers)
 
 
+# Workflow steps
+
+
 def step(name: str, number: int) -> AbstractContextManager[object]:
     """Return the span of one try of a workflow's step."""
     if tracer() is None:
         return UNTRACED
-    return _step(name, number)
+    return _step_span(name, number)
 
 
 @contextmanager
-def _step(name: str, number: int) -> Iterator[None]:
+def _step_span(name: str, number: int) -> Iterator[None]:
     with tracer().start_as_current_span(f"step {name}", attributes={"kvstore.attempt": number}) as span:
         try:
             yield

@@ -64,6 +64,23 @@ def watch_request(
     )
 
 
+class _Buffer:
+    """The responses that the program has not read yet."""
+
+    def __init__(self) -> None:
+        self.responses: deque[WatchResponse] = deque()
+        self.event_count = 0  # a response without events counts as one
+
+    def push(self, response: WatchResponse) -> None:
+        self.responses.append(response)
+        self.event_count += len(response.events) or 1
+
+    def pop(self) -> WatchResponse:
+        response = self.responses.popleft()
+        self.event_count -= len(response.events) or 1
+        return response
+
+
 class Watch:
     """A watch, returned by `Client.watch`. One consumer iterates over it to receive each `WatchResponse`.
 
@@ -75,16 +92,18 @@ class Watch:
         self._hub = hub
         self._request = request
         self._timeout = timeout
-        self._created = asyncio.Event()
-        self._arrived = asyncio.Event()
-        self._buffer: deque[WatchResponse] = deque()
-        self._fragments: list[kv_pb2.Event] = []
-        self._buffered_events = 0  # events in the buffer; a response without events counts as one
-        self._paused = False
-        self.was_permitted = False  # a member has created it, and none has refused it since
+
         self._is_entered = False
+        self._created = asyncio.Event()  # set once a member has created or refused the watch
         self._closed = False
         self._error: ClientError | None = None
+
+        self._fragments: list[kv_pb2.Event] = []  # the events of a response that has arrived only in part
+        self._buffer = _Buffer()
+        self._arrived = asyncio.Event()  # wakes the consumer
+        self._paused = False
+
+        self.was_permitted = False  # a member has created it, and none has refused it since
         self.next_revision = request.start_revision  # the first undelivered revision, or 0 until the server reports it
 
     async def __aenter__(self) -> Self:
@@ -124,7 +143,7 @@ class Watch:
         return self
 
     async def __anext__(self) -> WatchResponse:
-        while not self._buffer:
+        while not self._buffer.responses:
             if self._error is not None:
                 raise self._error
             if self._closed:
@@ -134,9 +153,8 @@ class Watch:
             self._arrived.clear()
             await self._arrived.wait()
 
-        response = self._buffer.popleft()
-        self._buffered_events -= max(1, len(response.events))
-        has_room = self._buffered_events <= BUFFERED_EVENTS_MAX // 2
+        response = self._buffer.pop()
+        has_room = self._buffer.event_count <= BUFFERED_EVENTS_MAX // 2
         if self._paused and has_room and not self._closed:
             self._paused = False
             self._hub.resume(self)
@@ -180,6 +198,12 @@ class Watch:
         self._fragments.extend(message.events)
         if message.fragment:  # the rest of the response follows
             return True
+        self._finish_response(message)
+        self._paused = self._buffer.event_count >= BUFFERED_EVENTS_MAX
+        return not self._paused
+
+    def _finish_response(self, message: rpc_pb2.WatchResponse) -> None:
+        """Move the new events from the fragments into the buffer, and advance `next_revision` past them."""
         events = tuple(Event.of(event) for event in self._fragments if event.kv.mod_revision >= self.next_revision)
         self._fragments.clear()
 
@@ -191,11 +215,8 @@ class Watch:
 
         is_requested_progress = is_progress and self._request.progress_notify
         if events or is_requested_progress:
-            self._buffer.append(WatchResponse(Header.of(message.header), events))
-            self._buffered_events += max(1, len(events))
+            self._buffer.push(WatchResponse(Header.of(message.header), events))
             self._arrived.set()
-        self._paused = self._buffered_events >= BUFFERED_EVENTS_MAX
-        return not self._paused
 
 
 class _Stream:
@@ -209,6 +230,11 @@ class _Stream:
     def create(self, watch: Watch) -> None:
         self.creating.append(watch)
         self.outbox.put_nowait(watch.creation())
+
+    def deliver(self, watch_id: int, message: rpc_pb2.WatchResponse) -> None:
+        has_room = self.by_id[watch_id].received(message)
+        if not has_room:
+            self.cancel(watch_id)
 
     def cancel(self, watch_id: int) -> None:
         self.by_id.pop(watch_id, None)
@@ -295,21 +321,18 @@ class WatchHub:
         if message.created and stream.creating:
             self._handle_create_response(stream, stream.creating.popleft(), message)
         elif message.watch_id == EVERY_WATCH:
-            for watch_id, watch in list(stream.by_id.items()):
-                has_room = watch.received(message)
-                if not has_room:
-                    stream.cancel(watch_id)
-        elif message.watch_id in stream.by_id:
-            addressee = stream.by_id[message.watch_id]
-            if message.canceled:
-                del stream.by_id[message.watch_id]
-                self._fail(addressee, _cancellation_error(message))
-            elif not addressee.received(message):  # its buffer is full
-                stream.cancel(message.watch_id)
+            for watch_id in list(stream.by_id):
+                stream.deliver(watch_id, message)
+        elif message.watch_id not in stream.by_id:
+            return  # the watch has been closed or paused meanwhile
+        elif message.canceled:
+            self._fail(stream.by_id.pop(message.watch_id), _cancellation_error(message))
+        else:
+            stream.deliver(message.watch_id, message)
 
     def _handle_create_response(self, stream: _Stream, watch: Watch, message: rpc_pb2.WatchResponse) -> None:
         if message.canceled:
-            self._reconnect_if_token_refused(watch, _parse_refusal(message.cancel_reason))
+            self._raise_if_token_refused(watch, _parse_refusal(message.cancel_reason))
             self._fail(watch, _cancellation_error(message))
         elif watch in self._watches:
             stream.by_id[message.watch_id] = watch
@@ -318,7 +341,7 @@ class WatchHub:
         else:  # the program has closed the watch meanwhile
             stream.cancel(message.watch_id)
 
-    def _reconnect_if_token_refused(self, watch: Watch, error: KvError) -> None:
+    def _raise_if_token_refused(self, watch: Watch, error: KvError) -> None:
         """Raise if the watch was refused for its token. The hub then logs in, and resumes on a new stream."""
         credentials = self._pool.credentials
         if credentials is None:
@@ -327,7 +350,7 @@ class WatchHub:
         # etcd 3.5.1 reports an expired token as a missing permission.
         if error.code is Code.PERMISSION_DENIED and watch.was_permitted:
             error = INVALID_AUTH_TOKEN
-            watch.was_permitted = False
+            watch.was_permitted = False  # retry only once: a refusal with the new token is genuine
         if credentials.refused(error):
             raise from_status(error.code, error.message, mutation=False)
 

@@ -58,6 +58,7 @@ class FindingCalls(TaskCallsBase):
         return TaskInfo.of(response.status)
 
     async def _definition(self, id_: str) -> Task:
+        """Return the task as it was submitted, with all of its options. The replay of a workflow run needs them."""
         response: pb.TaskGetResponse = await self._read(lambda e: e.tasks.Get, pb.TaskGetRequest(id=id_), None)
         return response.status.task
 
@@ -98,20 +99,24 @@ class FindingCalls(TaskCallsBase):
             email address (`is_partial_match`). Case matters, except in an email address. No index serves this filter.
         """
         only_suspended = bool(state) and state.lower() == "suspended"
-        # These filters are served by the index, which is ordered by time.
+        only_workflows = only_suspended or only_workflows  # only a workflow run can be suspended
+        since_ms = _bound_ms("since", since)
+        until_ms = _bound_ms("until", until)
+        needs_time_order = any((newest_first, name, parent, text, only_workflows, since_ms, until_ms))
         request = pb.TaskListRequest(
+            queue=queue,
+            state=wire_state("state", state),
+            prefix=prefix,
             name=name,
             parent=parent,
             text=text,
-            only_workflows=only_suspended or only_workflows,
-            since_ms=_bound_ms("since", since),
-            until_ms=_bound_ms("until", until),
+            only_workflows=only_workflows,
+            since_ms=since_ms,
+            until_ms=until_ms,
+            newest_first=needs_time_order,
+            after=after,
+            limit=limit,
         )
-        if newest_first or request.ListFields():
-            request.newest_first = True
-
-        state_code = wire_state("state", state)
-        request.MergeFrom(pb.TaskListRequest(queue=queue, state=state_code, after=after, limit=limit, prefix=prefix))
         if _omits_messages(request) and not after:
             warn("this list has only the dead letters; for all messages, list by id and filter only by queue and state")
         return await self._next_page(request, only_suspended, timeout)

@@ -1,9 +1,17 @@
-"""Submits a group of tasks, in several requests if it is large. The cluster creates all of the tasks or none."""
+"""Submits a group of tasks, in several requests if it is large. The cluster creates all of the tasks or none.
+
+A group has a *final task*, which waits for all the others. With 1,200 tasks, the requests are:
+
+    offset 0       the final task and 499 others    stored, but not yet visible
+    offset 500     500 tasks                        stored, but not yet visible
+    offset 1000    200 tasks                        commits the group
+    offset 1200    no tasks                         repeated while some tasks are not yet in their queues
+"""
 
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.client.errors import ClientError
 from kvstore.pb.tasks_pb2 import GroupPart, Task, TaskSubmitRequest, TaskSubmitResponse
@@ -11,47 +19,64 @@ from kvstore.pb.tasks_pb2 import GroupPart, Task, TaskSubmitRequest, TaskSubmitR
 PART_TASKS: Final = 500
 PART_BYTES: Final = 512 << 10  # well below the default limit on a request
 
+_Send: TypeAlias = Callable[[TaskSubmitRequest], Awaitable[TaskSubmitResponse]]
 
-async def submit_in_parts(
-    send: Callable[[TaskSubmitRequest], Awaitable[TaskSubmitResponse]], tasks: Sequence[Task], part_tasks: int
-) -> tuple[str, bool]:
-    """Submit a group; `tasks[0]` is its final task. Returns that task's id, and whether the group existed already."""
-    first, *others = _parts(tasks, part_tasks)
-    if not others:
-        response = await send(TaskSubmitRequest(tasks=first))
-        return response.ids[0], bool(response.duplicates)
 
-    # This random id tells the cluster which requests belong to one group.
-    position = GroupPart(group=secrets.token_hex(16))
-    response = await send(TaskSubmitRequest(tasks=first, part=position))
-    position.offset = len(first)
-    # Normally the last response carries the final task's ID. A cluster with older members creates each part's tasks
-    # immediately, so it returns that ID in the first response.
-    final_id = response.ids[0] if response.ids else ""
-    for part in others:
+class SubmittedGroup(NamedTuple):
+    final_id: str
+    is_duplicate: bool  # the group existed already
+
+
+async def submit_in_parts(send: _Send, tasks: Sequence[Task], tasks_per_part_max: int) -> SubmittedGroup:
+    """Submit a group, whose final task is `tasks[0]`."""
+    first_part, *later_parts = _split(tasks, tasks_per_part_max)
+    if not later_parts:
+        response = await send(TaskSubmitRequest(tasks=first_part))
+        return SubmittedGroup(response.ids[0], bool(response.duplicates))
+
+    submission_id = secrets.token_hex(16)  # tells the cluster which requests belong together
+    position = GroupPart(group=submission_id)
+    first_response = await send(TaskSubmitRequest(tasks=first_part, part=position))
+    position.offset = len(first_part)
+
+    if first_response.ids:
+        # A cluster with older members creates each part at once, so the later tasks must name their final task.
+        final_id = first_response.ids[0]
+        last_response = await _send_parts(send, later_parts, position, then=final_id)
+    else:
+        # The cluster links the tasks by the submission's id, and reports the final task's id in the last response.
+        last_response = await _send_parts(send, later_parts, position, then="")
+        final_id = last_response.group
+
+    await _drain_pending(send, position, last_response)
+    return SubmittedGroup(final_id, bool(last_response.duplicates))
+
+
+async def _send_parts(send: _Send, parts: list[list[Task]], position: GroupPart, then: str) -> TaskSubmitResponse:
+    """Send one or more parts, advance `position` past them, and return the last response."""
+    for part in parts:
         request = TaskSubmitRequest(tasks=part, part=position)
         for task in request.tasks:
-            # `then` names the final task, which waits for this task. It is "" if the final task's id is not known yet.
-            task.then = final_id
+            task.then = then
         response = await send(request)
         position.offset += len(part)
+    return response
 
-    final_id = final_id or response.group
-    duplicate = bool(response.duplicates)
-    # The group is committed. These requests only speed up moving its remaining tasks into their queues.
+
+async def _drain_pending(send: _Send, end: GroupPart, response: TaskSubmitResponse) -> None:
+    """Speed up moving a committed group's tasks into their queues. After an error, the cluster finishes by itself."""
     with suppress(ClientError):
         while response.pending:
-            response = await send(TaskSubmitRequest(part=position))
-    return final_id, duplicate
+            response = await send(TaskSubmitRequest(part=end))
 
 
-def _parts(tasks: Sequence[Task], part_tasks: int) -> list[list[Task]]:
-    """Split the tasks into lists of at most `part_tasks` tasks and PART_BYTES. A larger task gets a list of its own."""
+def _split(tasks: Sequence[Task], tasks_per_part_max: int) -> list[list[Task]]:
+    """Split the tasks by their count and by PART_BYTES. A larger task gets a list of its own."""
     parts: list[list[Task]] = []
     size = 0
     for task in tasks:
         size += task.ByteSize()
-        if not parts or len(parts[-1]) == part_tasks or size > PART_BYTES:
+        if not parts or len(parts[-1]) == tasks_per_part_max or size > PART_BYTES:
             parts.append([])
             size = task.ByteSize()
         parts[-1].append(task)

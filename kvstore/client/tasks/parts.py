@@ -1,6 +1,7 @@
-"""Finds the parts of a task: the children of a workflow run, and the other tasks of a final task's group.
+"""Finds the *parts* of a task, which are deleted together with it.
 
-The final task of a group waits for the other tasks, each of which has the final task's id in its field `then`.
+The parts of a workflow run are its children. The parts of a group's final task are the *members* for which it waits.
+Each member has the final task's id in its field `then`.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from typing import final
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks.finding import FindingCalls
 from kvstore.client.tasks.group_ids import chosen_ids, member_ids
-from kvstore.client.tasks.records import TaskInfo
+from kvstore.client.tasks.records import JournalEntry, TaskInfo
 from kvstore.common.task_rules import qualified
 from kvstore.pb import tasks_pb2 as pb
 
@@ -21,6 +22,31 @@ class Unreadable:
     """A part in a queue that the user may not read."""
 
     id: str
+
+
+@dataclass(frozen=True, slots=True)
+class _ChildEntries:
+    """What a run's journal says about one child."""
+
+    start: JournalEntry
+    end: JournalEntry | None
+
+
+def _child_entries(journal: list[JournalEntry]) -> dict[str, _ChildEntries]:
+    """Return the entries of each child, by the child's id."""
+    ends = {entry.key: entry for entry in journal if entry.kind == "child_end"}
+    children = {}
+    for entry in journal:
+        if entry.kind == "child" and not entry.error:
+            child_id = entry.data.decode()
+            children[child_id] = _ChildEntries(start=entry, end=ends.get(entry.key))
+    return children
+
+
+def _expected_member_ids(final_task: TaskInfo) -> list[str]:
+    """Return the members' ids, as they follow from the final task's id and payload."""
+    definition = pb.Task(id=final_task.id, payload=final_task.payload, waits_for=final_task.group_size)
+    return member_ids(definition, chosen_ids(definition))
 
 
 @final
@@ -42,9 +68,8 @@ class PartFinder:
 
     async def _group_members(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
         """Yield the members of the group whose final task is `task`. Their ids are derived from that task."""
-        final_task = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
         known_ids: set[str] = set()
-        for id_ in member_ids(final_task, chosen_ids(final_task)):
+        for id_ in _expected_member_ids(task):
             if id_ in self._deleted_ids:
                 known_ids.add(id_)
             elif part := await self._read_part(task, id_):
@@ -63,51 +88,43 @@ class PartFinder:
     async def _children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
         """Yield a run's children. In place of a child that has expired, yield that child's children."""
         journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
-        start_entries = {}  # the journal entry that started each child, by the child's id
-        # The journal entry that recorded each child's end, by its `key`. The child's start entry has the same key.
-        end_entries = {}
-        for entry in journal:
-            if entry.kind == "child" and not entry.error:
-                child_id = entry.data.decode()
-                start_entries[child_id] = entry
-            elif entry.kind == "child_end":
-                end_entries[entry.key] = entry
-
+        unlisted = _child_entries(journal)
         async for child in self._calls.find_all(parent=run.id, timeout=self._timeout):
-            start_entries.pop(child.id, None)
+            unlisted.pop(child.id, None)
             yield child
 
-        # `find_all` did not return the remaining children, so they are deleted, unreadable or expired.
-        for id_, start in start_entries.items():
+        # The remaining children are deleted, unreadable or expired.
+        for id_, entries in unlisted.items():
             if id_ in self._deleted_ids:
                 continue
-            if part := await self._read_part(run, id_):
-                yield part
-            elif start.key in end_entries:
-                # The child has expired. Search only its lifetime, since another run may have had the same id at other
-                # times.
-                since = start.time_ms / 1000
-                until = (end_entries[start.key].time_ms + 1) / 1000
-                async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
-                    yield child
+            if unreadable := await self._read_part(run, id_):
+                yield unreadable
+            else:
+                async for grandchild in self._children_of_expired(id_, entries):
+                    yield grandchild
+
+    async def _children_of_expired(self, id_: str, entries: _ChildEntries) -> AsyncIterator[TaskInfo]:
+        """Search only the expired run's lifetime, since another run may have had the same id at other times."""
+        if entries.end is None:
+            return
+        since = entries.start.time_ms / 1000
+        until = (entries.end.time_ms + 1) / 1000
+        async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
+            yield child
 
     async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | Unreadable | None:
-        """Return the task with this id if it is in the group of `task`, `Unreadable` if access is denied, or else None.
-
-        For a run's child, only `Unreadable` matters, since `_children` has already listed the readable ones.
-        """
+        """Return the member of `task` with this id, `Unreadable` if access is denied, or None if there is none."""
         unreadable = None
-        # If a task of another queue had the id first, the part is stored under an id that is qualified with its queue.
+        # The cluster qualifies an id with its queue only if another task has the plain id, so stop at a free id.
         for stored_id in (id_, qualified(task.queue, id_)):
             try:
-                part = await self._calls.get(stored_id, timeout=self._timeout)
-            except NotFound:
-                break
+                candidate = await self._calls.get(stored_id, timeout=self._timeout)
+                if candidate.then == task.id:
+                    return candidate
             except PermissionDenied:
                 unreadable = Unreadable(id_)
-            else:
-                if part.then == task.id:
-                    return part
+            except NotFound:
+                break
         return unreadable
 
 

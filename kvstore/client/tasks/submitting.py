@@ -1,0 +1,105 @@
+"""The calls that submit tasks, alone or as a group."""
+
+from collections.abc import Sequence
+
+from kvstore.client import tracing
+from kvstore.client.commits import require_features, txn_result
+from kvstore.client.durations import InvalidOption
+from kvstore.client.task_ids import is_generated, new_id
+from kvstore.client.tasks.base import TaskCallsBase
+from kvstore.client.tasks.groups import PART_TASKS, submit_in_parts
+from kvstore.client.tasks.records import (
+    Submitted,
+)
+from kvstore.common.transactions import AnyTxn
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.tasks_pb2 import Task
+
+
+class SubmittingCalls(TaskCallsBase):
+    """The part of `TaskCalls` that creates tasks."""
+
+    async def submit(
+        self,
+        tasks: Sequence[Task],
+        txn: AnyTxn | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> Submitted:
+        """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
+
+        A task whose id already exists is skipped. If all ids exist, the request counts as a retry and `txn` does not
+        run. Nor does `txn` run if a task's unique key is taken.
+        """
+        await require_features(self._calls, tasks, txn, timeout)
+
+        # The cluster normally recognises a retry by the tasks' ids, which saves an idempotency key.
+        needs_idempotency_key = txn is not None
+        for task in tasks:
+            if not task.id:
+                task.id = new_id()
+            if task.unique_key or task.keep_ms or not is_generated(task.id):
+                # The cluster may already have forgotten this id, or may report the retry as a duplicate task.
+                needs_idempotency_key = True
+
+        write = self._write if needs_idempotency_key else self._write_without_key
+        request = pb.TaskSubmitRequest(tasks=tasks, **await self._txn_field(txn, timeout))
+        with tracing.sending(request, self._calls):
+            response = await write(lambda e: e.tasks.Submit, request, timeout)
+
+        ids = tuple(response.ids[:])  # slicing a protobuf list is faster than iterating over it
+        outcome = None if txn is None else txn_result(response)
+        # Skip the search for duplicates in the common case: a single new task that got the id it requested.
+        got_requested_id = len(tasks) == 1 and ids == (tasks[0].id,)
+        may_have_duplicates = response.repeated or response.duplicates or not got_requested_id
+        duplicates = _duplicate_ids(tasks, response) if may_have_duplicates else ()
+        return Submitted(ids, response.repeated, outcome, duplicates)
+
+    async def submit_group(
+        self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
+    ) -> str:
+        """Submit a group atomically: `tasks`, and the final task `last`, which waits for them. Returns its id.
+
+        part_tasks: the maximum number of tasks in one request. `timeout` applies to each request.
+        """
+        final_id, _ = await self._submit_group(tasks, last, part_tasks, timeout)
+        return final_id
+
+    async def _submit_group(
+        self, tasks: Sequence[Task], last: Task, part_tasks: int, timeout: float | None
+    ) -> tuple[str, bool]:
+        """Return the final task's id, and whether the group existed already."""
+        group = [last, *tasks]
+        if any(task.unique_key for task in group):
+            raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
+
+        last.id = last.id or new_id()
+        last.waits_for = len(tasks)
+        if not tasks:
+            last.allow_failures = False  # the final task of an empty group is an ordinary task
+
+        for task in tasks:
+            task.id = task.id or new_id()
+            task.then = last.id
+        if len({task.id for task in group}) < len(group):
+            raise InvalidOption("two tasks of the group have the same id")
+        await require_features(self._calls, group, request=None, timeout=timeout)
+
+        async def send(request: pb.TaskSubmitRequest) -> pb.TaskSubmitResponse:
+            with tracing.sending(request, self._calls):
+                return await self._write(lambda e: e.tasks.Submit, request, timeout)
+
+        return await submit_in_parts(send, group, part_tasks)
+
+
+def _duplicate_ids(tasks: Sequence[Task], response: pb.TaskSubmitResponse) -> tuple[str, ...]:
+    if response.duplicates:
+        return tuple(tasks[position].id for position in response.duplicates)
+
+    # Below feature level 4, the response does not list the duplicates, but has the existing task's id in their place. A
+    # new task has its requested id, perhaps with a prefix.
+    duplicates = []
+    for task, stored_id in zip(tasks, response.ids, strict=False):
+        if response.repeated or not stored_id.endswith(task.id):
+            duplicates.append(task.id)
+    return tuple(duplicates)
