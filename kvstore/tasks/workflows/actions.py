@@ -12,27 +12,46 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final, final
 
-from kvstore.tasks.workflows.branches import active, follow_attempt
-from kvstore.tasks.workflows.deliveries import Action, EntryRequest
+from kvstore.tasks.workflows.context import active, switch_attempt_context
+from kvstore.tasks.workflows.entry_request import Action, EntryRequest
 
 # The maximum number of steps that a run has in progress at once. Further steps wait for their turn.
 ACTIONS_MAX: Final = 100
 
 
 @final
-class Actions:
-    """The timed, ready and running actions of a run.
+class Lane:
+    """A queue of actions, of which at most ACTIONS_MAX run at once."""
 
-    Steps and other writes have separate limits, so that a timer can fire while the limit of steps is reached.
-    """
+    def __init__(self) -> None:
+        self.ready: OrderedDict[EntryRequest, None] = OrderedDict()  # an ordered set, with the oldest request first
+        self.running: set[asyncio.Task[object]] = set()
+
+    def add(self, request: EntryRequest) -> None:
+        self.ready[request] = None
+
+    def take(self, may_start: Callable[[EntryRequest], bool]) -> list[EntryRequest]:
+        """Remove and return the ready requests that may start, as far as there is room."""
+        taken: list[EntryRequest] = []
+        for request in self.ready:
+            if len(self.running) + len(taken) >= ACTIONS_MAX:
+                break
+            if may_start(request):
+                taken.append(request)
+        for request in taken:
+            del self.ready[request]
+        return taken
+
+
+@final
+class Actions:
+    """The timed, ready and running actions of a run. There are two lanes, so that steps cannot hold up a timer."""
 
     def __init__(self, on_end: Callable[[BaseException | None], None]) -> None:
         """on_end: called when an action has ended, with its exception."""
         self._on_end = on_end
-        self.ready_steps: OrderedDict[EntryRequest, None] = OrderedDict()
-        self.ready_writes: OrderedDict[EntryRequest, None] = OrderedDict()
-        self.running_steps: set[asyncio.Task[object]] = set()
-        self.running_writes: set[asyncio.Task[object]] = set()
+        self.steps = Lane()  # the *effects*: actions that run a step or start a child
+        self.writes = Lane()  # the actions that only write an entry
         self.interrupted: set[asyncio.Task[object]] = set()  # the steps that were cancelled, and have not ended yet
         self._timed: list[tuple[int, int, EntryRequest]] = []  # a heap of the requests whose action is not due yet
         self._tie_breakers = count()
@@ -43,86 +62,68 @@ class Actions:
         if request.due_ms:
             heappush(self._timed, (request.due_ms, next(self._tie_breakers), request))
         else:
-            self._ready_queue_of(request)[request] = None
+            self._lane_of(request).add(request)
 
     def remove(self, request: EntryRequest) -> None:
-        self.ready_steps.pop(request, None)
-        self.ready_writes.pop(request, None)
+        self.steps.ready.pop(request, None)
+        self.writes.ready.pop(request, None)
 
-    def _ready_queue_of(self, request: EntryRequest) -> OrderedDict[EntryRequest, None]:
-        return self.ready_steps if request.is_effect else self.ready_writes
+    def _lane_of(self, request: EntryRequest) -> Lane:
+        return self.steps if request.is_effect else self.writes
 
-    def interrupt(self, request: EntryRequest, record: Action) -> None:
-        """Cancel a step, and call `record` once it has ended."""
+    def interrupt(self, request: EntryRequest, write_interruption: Action) -> None:
+        """Cancel a step. `write_interruption` replaces its action, and becomes ready once the step has ended."""
         self.remove(request)
-        request.action = record
+        request.action = write_interruption
         if request.task is not None and request.task.cancel():
             self.interrupted.add(request.task)
-            request.task.add_done_callback(lambda _: self._record_interruption(request))
+            request.task.add_done_callback(lambda _: self._queue_write(request))
         else:
-            self._record_interruption(request)
+            self._queue_write(request)
 
-    def _record_interruption(self, request: EntryRequest) -> None:
+    def _queue_write(self, request: EntryRequest) -> None:
         if not request.done():
-            self.ready_writes[request] = None
+            self.writes.add(request)
 
-    @property
-    def due_ms(self) -> int:
-        """The cluster's time at which the next action is due, or 0 if none is timed. Drops obsolete timed actions."""
+    def next_due_ms(self) -> int:
+        """Return the cluster's time at which the next action is due, or 0 if none is timed."""
+        self._drop_obsolete()
+        if not self._timed:
+            return 0
+        due_ms, _, _ = self._timed[0]
+        return due_ms
+
+    def _drop_obsolete(self) -> None:
+        """Remove the requests that have ended or were interrupted from the top of the heap."""
         while self._timed:
-            due_ms, _, request = self._timed[0]
+            _, _, request = self._timed[0]
             if not request.done() and not request.is_interrupted:
-                return due_ms
+                return
             heappop(self._timed)
-        return 0
 
     def advance_to(self, now_ms: float) -> None:
         """Mark the actions that are due at `now_ms`, a time on the cluster's clock, as ready."""
-        while 0 < self.due_ms <= now_ms:
+        while due_ms := self.next_due_ms():
+            if due_ms > now_ms:
+                return
             _, _, request = heappop(self._timed)
-            self._ready_queue_of(request)[request] = None
+            self._lane_of(request).add(request)
 
     def start_ready(self, may_start: Callable[[EntryRequest], bool]) -> list[EntryRequest]:
-        """Start the ready actions that `may_start` allows, as far as the limits have room. Writes go first.
+        """Start the ready actions that `may_start` allows. Returns the requests that have left the queues."""
+        taken = []
+        for lane in (self.writes, self.steps):
+            for request in lane.take(may_start):
+                taken.append(request)
+                if request.action is not None and not request.done():
+                    request.task = self.start(request.action, lane, _context_for(request))
+        return taken
 
-        Returns the requests that it has taken from the ready queues.
-        """
-        chosen: list[EntryRequest] = []
-        if self.ready_writes:
-            chosen += self._start_from(self.ready_writes, self.running_writes, may_start)
-        if self.ready_steps:
-            chosen += self._start_from(self.ready_steps, self.running_steps, may_start)
-        return chosen
-
-    def _start_from(
-        self,
-        ready: OrderedDict[EntryRequest, None],
-        running: "set[asyncio.Task[object]]",
-        may_start: Callable[[EntryRequest], bool],
-    ) -> list[EntryRequest]:
-        chosen: list[EntryRequest] = []
-        for request in ready:
-            if len(running) + len(chosen) >= ACTIONS_MAX:
-                break
-            if may_start(request):
-                chosen.append(request)
-
-        for request in chosen:
-            del ready[request]
-            if request.action is None or request.done():
-                continue
-            # The action sees its caller's context variables, updated with those of the current attempt.
-            context = request.context.copy()
-            branches = request.operation.branch.branches
-            context.run(follow_attempt, request.attempt_context, branches.attempt_context)
-            request.task = self.start(request.action, running, context)
-        return chosen
-
-    def start(self, action: Action, running: "set[asyncio.Task[object]]", context: Context) -> "asyncio.Task[object]":
-        """Run an action as a task, which is in `running` until it ends."""
+    def start(self, action: Action, lane: Lane, context: Context) -> "asyncio.Task[object]":
+        """Run an action as a task, which is in `lane.running` until it ends."""
 
         def finished(task: "asyncio.Task[object]") -> None:
-            running.discard(task)
+            lane.running.discard(task)
             self.interrupted.discard(task)
             self._on_end(None if task.cancelled() else task.exception())
 
@@ -130,5 +131,13 @@ class Actions:
         context.run(active.set, None)
         task = asyncio.create_task(action(), context=context)
         task.add_done_callback(finished)
-        running.add(task)
+        lane.running.add(task)
         return task
+
+
+def _context_for(request: EntryRequest) -> Context:
+    """Return the context variables of the request's caller, updated if a new attempt has begun since the call."""
+    branches = request.operation.branch.branches
+    context = request.context.copy()
+    context.run(switch_attempt_context, earlier=request.attempt_context, later=branches.attempt_context)
+    return context

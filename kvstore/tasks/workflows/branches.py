@@ -5,60 +5,19 @@ They run on an event loop of the run's own. The worker's event loop, which drive
 
 import asyncio
 import inspect
-import sys
 import zlib
 from collections.abc import Callable, Coroutine, Iterator
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from itertools import count
 from types import FrameType
-from typing import Any, Final, cast, final
+from typing import Any, Final, cast
 
+from kvstore.tasks.workflows.context import branch_context, switch_attempt_context
+from kvstore.tasks.workflows.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
 from kvstore.tasks.workflows.identity import short_digest
 from kvstore.tasks.workflows.lines import shown_line, user_frames
 
-_UNSET: Final = object()
-
-active: ContextVar[Any] = ContextVar("kvstore workflow", default=None)  # the `Run` whose function is running
-# The branch was started in an `except` block, or runs an operation for a thread that is in one.
-in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=False)
-
-
-def is_handling_error() -> bool:
-    """Whether the caller is handling an exception, as compensation does."""
-    if in_handler.get():
-        return True
-    run = active.get()
-    if run is None:
-        return False
-    return sys.exception() not in (None, run.loop.branches.outer_error)
-
-
-def branch_context() -> Context:
-    """Return the context for a task that the caller starts."""
-    context = copy_context()
-    if is_handling_error():
-        context.run(in_handler.set, True)
-    return context
-
-
-def follow_attempt(earlier: Context, later: Context) -> None:
-    """Give the current context the variables of a later attempt, except those that the function has set itself."""
-    if later is earlier:
-        return
-    for variable, value in later.items():
-        if variable.get(_UNSET) is earlier.get(variable, _UNSET):
-            variable.set(value)
-
-
-def calling_frames() -> list[FrameType]:
-    """Return the caller's stack within its branch, from the innermost frame."""
-    frames = []
-    end = _CoroutineProxy._resume.__code__  # the frames from there on belong to the event loop
-    frame: FrameType | None = sys._getframe(1)  # this function's own frame would make a cycle with `frames`
-    while frame is not None and frame.f_code is not end:
-        frames.append(frame)
-        frame = frame.f_back
-    return frames
+_SERIAL_BITS: Final = 12  # leaves room for 4096 branches between the first serials of two runs
 
 
 class Branch(asyncio.Task[Any]):
@@ -81,27 +40,20 @@ class Branch(asyncio.Task[Any]):
         self._coroutine = coroutine
         self._parent: Branch | None = parent
         self.branches = branches
-        # How many operations and child branches it has started with each identity.
-        self.counts: dict[object, int] = {}
+        self._calls_by_identity: dict[object, int] = {}  # counts the calls of `next_id`
         self.id: int = 0  # only the root keeps 0
-        self.attempt_context: Context = branches.attempt_context
-        self.has_failed_before = False  # it has raised in a part of the run that is being replayed
-        self.was_thrown_into = False  # it has last been resumed with an exception
-        self.awaited: Any = None  # the future on which it is blocked
-        # The numbers of the journal entries of its last asyncio timer that fired outside of exception handlers.
-        self.last_timer: list[int] = []
+        self.attempt_context: Context = branches.attempt_context  # the worker's variables when the branch last ran
+        self.awaited: Any = None  # the future on which the branch is blocked
+        self.has_failed_before = False  # an earlier attempt has already seen the branch's exception
+        self.last_timer_entries: list[int] = []  # the journal entries to blame if the branch raises `TimeoutError`
         if parent is not None:
             self.id = parent.next_id(*_identity(coroutine))
             self.attempt_context = parent.attempt_context
             self._inherit(parent)
 
-        self._proxy = _CoroutineProxy(coroutine, self)
-        super().__init__(self._proxy, loop=loop, name=name, context=context or branch_context())
-        if branches.root is None:
-            branches.root = self
-        branches.live[self] = None
-        branches.live_ids.add(self.id)
-        self.add_done_callback(branches.remove)
+        self.proxy = CoroutineProxy(coroutine, observer=self)
+        super().__init__(self.proxy, loop=loop, name=name, context=context or branch_context())
+        branches.add(self)
 
     def __hash__(self) -> int:
         """asyncio and programs iterate over sets of tasks, so their order must not depend on addresses."""
@@ -109,15 +61,15 @@ class Branch(asyncio.Task[Any]):
 
     def next_id(self, *identity: object) -> int:
         """Return a number for an operation or a child of this branch, which differs for each call."""
-        count = self.counts.get(identity, 0) + 1
-        self.counts[identity] = count
-        return short_digest(self.id, identity, count)
+        calls = self._calls_by_identity.get(identity, 0) + 1
+        self._calls_by_identity[identity] = calls
+        return short_digest(self.id, identity, calls)
 
     def release(self) -> None:
         """Break the cycles of a branch that has ended, so that it is freed without the garbage collector."""
         self.awaited = None
         self._parent = None
-        del self._proxy._branch
+        self.proxy.detach()
 
     def get_coro(self) -> Any:
         return self._coroutine
@@ -137,7 +89,40 @@ class Branch(asyncio.Task[Any]):
             return True
         return self._parent is not None and self._parent.is_exiting
 
-    # For messages
+    # The hooks that the proxy calls as the coroutine runs
+
+    def note_resume(self) -> None:
+        latest = self.branches.attempt_context
+        if self.attempt_context is not latest:  # the run has stayed in memory, and goes on in a new attempt
+            switch_attempt_context(self.attempt_context, latest)
+            self.attempt_context = latest
+
+    def check_await(self, awaited: Any) -> Any:
+        """Return the future to wait for. Awaiting a future of another loop is I/O, which only steps may do."""
+        loop = cast(Any, self.get_loop())
+        if not asyncio.isfuture(awaited) or awaited.get_loop() is loop:
+            return awaited
+
+        awaited._asyncio_future_blocking = False  # as a task does when it takes a yielded future
+        if self.is_exiting and awaited.get_loop() is loop.host:
+            # The end of a `with` block may close what a step has opened on the host, such as a session.
+            host_wait = loop.on_host(lambda: asyncio.wait([awaited]))
+            return begin_await(host_wait)
+        refusal = self.branches.refuse_io(f"awaits a future of another loop at {self.blocked_line()}")
+        return self._coroutine.throw(refusal)
+
+    def delay_error(self, error: Exception) -> asyncio.Future[None] | None:
+        return self.branches.on_error(self, error)
+
+    def note_blocked(self, awaited: Any) -> None:
+        self.awaited = awaited
+        branches = self.branches
+        if type(awaited) is asyncio.Future:  # the futures that the run's loop creates are subclasses
+            branches.awaiting_untracked.add(self)
+        elif branches.awaiting_untracked:
+            branches.awaiting_untracked.discard(self)
+
+    # The lines of the user's code that error messages name
 
     def calling_line(self) -> str:
         return self.line_of(calling_frames())
@@ -158,8 +143,8 @@ class Branch(asyncio.Task[Any]):
     def note_throw(self, error: BaseException) -> None:
         """Called before the branch is resumed with an exception."""
 
-    def follow_thread(self) -> Callable[[], None]:
-        """Return a function that the thread of an ordinary function calls before each of its operations."""
+    def site_recorder_for_thread(self) -> Callable[[], None]:
+        """Return a callback with which the thread of a synchronous workflow records the line that it has reached."""
         return lambda: None
 
 
@@ -169,18 +154,18 @@ class Branches:
     branch_type = Branch
 
     def __init__(self, refuse_io: Callable[[str], BaseException], run_id: str) -> None:
-        self.refuse_io = refuse_io
+        self.refuse_io = refuse_io  # fails the run, and returns the exception to raise in the branch
         self.root: Branch | None = None  # runs the workflow's function
-        self.live: dict[Branch, None] = {}
+        self.live: dict[Branch, None] = {}  # an ordered set
         self.live_ids: set[int] = set()
         # The branches that await a future which the run's loop has not created. Only something that the run does not
         # know of, such as a thread, can complete that future.
-        self.awaiting_foreign: set[Branch] = set()
+        self.awaiting_untracked: set[Branch] = set()
         self.outer_error: BaseException | None = None  # the exception that the host is handling while it runs the loop
         self.late_errors: list[BaseException] = []  # the exceptions of branches that outlived the root
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
-        self.serials = count(zlib.crc32(run_id.encode()) << 12)
-        self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
+        self.serials = count(zlib.crc32(run_id.encode()) << _SERIAL_BITS)
+        self.attempt_context = copy_context()  # the context variables that the worker has set for this attempt
         # Called with a branch that is about to raise. It may return a future to wait for first.
         self.on_error: Callable[[Branch, Exception], asyncio.Future[None] | None] = lambda *_: None
 
@@ -192,11 +177,19 @@ class Branches:
         assert self.root is not None
         return self.root
 
+    def add(self, branch: Branch) -> None:
+        """Track a new branch until it ends. The first branch is the root."""
+        if self.root is None:
+            self.root = branch
+        self.live[branch] = None
+        self.live_ids.add(branch.id)
+        branch.add_done_callback(self.remove)
+
     def remove(self, branch: Branch) -> None:
         """Forget a branch that has ended, and collect its error if it has outlived the function."""
         del self.live[branch]
         self.live_ids.discard(branch.id)
-        self.awaiting_foreign.discard(branch)
+        self.awaiting_untracked.discard(branch)
         branch.release()
         if branch.cancelled():
             return
@@ -222,78 +215,3 @@ def _identity(coroutine: Any) -> list[object]:
     values = inspect.getcoroutinelocals(coroutine)
     arguments = [values.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
     return [code.co_name, *[argument for argument in arguments if type(argument) in (str, int)]]
-
-
-@final
-class _CoroutineProxy(Coroutine[Any, Any, Any]):
-    """Stands between a branch and its coroutine, and so sees what the coroutine awaits and raises."""
-
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
-        self.to_throw: BaseException | None = None  # to raise in the coroutine when it next resumes
-        self._coroutine = coroutine
-        self._branch = branch
-        self._error: Exception | None = None  # what the coroutine has raised
-
-    def send(self, value: object) -> Any:
-        if self.to_throw is None:
-            self._branch.was_thrown_into = False
-            return self._resume(self._coroutine.send, value)
-        error = self.to_throw
-        self.to_throw = None
-        return self.throw(error)
-
-    def throw(self, error: Any, *_: Any) -> Any:
-        self._branch.was_thrown_into = True
-        self._branch.note_throw(error)
-        return self._resume(self._coroutine.throw, error)
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-    def __await__(self) -> Any:
-        raise NotImplementedError
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._coroutine, name)
-
-    def _resume(self, resume: Callable[[Any], Any], value: object) -> Any:
-        """Run the coroutine until it blocks, and return the future that it awaits."""
-        branch = self._branch
-        branches = self._branch.branches
-        if self._error is not None:
-            # The coroutine has already raised, and the delay that `on_error` asked for is over.
-            raise self._error
-        if branch.attempt_context is not branches.attempt_context:
-            follow_attempt(branch.attempt_context, branches.attempt_context)
-            branch.attempt_context = branches.attempt_context
-        try:
-            awaited = resume(value)
-            if asyncio.isfuture(awaited) and awaited.get_loop() is not branch.get_loop():
-                awaited = self._await_foreign(awaited)
-        except StopIteration:
-            raise
-        except Exception as error:
-            delay = branches.on_error(branch, error)
-            if delay is None:
-                raise
-            self._error = error
-            awaited = next(delay.__await__())  # what `await delay` would yield to the task
-
-        branch.awaited = awaited
-        if type(awaited) is asyncio.Future:  # the futures of the run's loop are subclasses
-            branches.awaiting_foreign.add(branch)
-        elif branches.awaiting_foreign:
-            branches.awaiting_foreign.discard(branch)
-        return awaited
-
-    def _await_foreign(self, future: "asyncio.Future[Any]") -> Any:
-        """Handle an `await` of another loop's future. That is refused as I/O, except at the end of a `with` block.
-
-        There the function may close what a step has opened on the host, such as an agent's MCP session.
-        """
-        future._asyncio_future_blocking = False  # as a task does when it takes a yielded future
-        loop = cast(Any, self._branch.get_loop())
-        if self._branch.is_exiting and future.get_loop() is loop.host:
-            return next(loop.on_host(lambda: asyncio.wait([future])).__await__())
-        refusal = self._branch.branches.refuse_io(f"awaits a future of another loop at {self._branch.blocked_line()}")
-        return self._coroutine.throw(refusal)

@@ -1,4 +1,14 @@
-"""Traces the exceptions of a run back to entries of its journal, which the run forgets if it is resumed."""
+"""Traces the exception that fails a workflow run back to the entries of its journal.
+
+    try:
+        await step(reserve)    # entry 1
+        await step(charge)     # entry 2 holds an error: the *cause*
+    except Exception:
+        await step(release)    # entry 3 undoes earlier work: *compensation*
+        raise
+
+If somebody resumes the failed run, it ignores entry 2, so `charge` runs again. It need not repeat the call of entry 3.
+"""
 
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -8,14 +18,23 @@ from kvstore.tasks.attempt.outcome import leaves
 
 
 class ReturnedStep(NamedTuple):
-    number: int  # the number of the step's journal entry
+    entry_number: int
     is_handling_error: bool  # it was called while an exception was being handled
     is_root: bool  # the workflow's function called it directly, not in an asyncio task of its own
+
+    @property
+    def is_main_work(self) -> bool:
+        return self.is_root and not self.is_handling_error
+
+    @property
+    def may_compensate(self) -> bool:
+        """Whether the step is compensation if it follows the cause. Parallel tasks may just be finishing their work."""
+        return self.is_root or self.is_handling_error
 
 
 class _Cause(NamedTuple):
     error: BaseException  # kept alive, so that no other object gets its id
-    numbers: list[int]  # the numbers of the journal entries that caused the error
+    entry_numbers: list[int]  # the numbers of the journal entries that caused the error
     steps_before: int  # how many steps had returned when the error was raised
 
 
@@ -24,44 +43,50 @@ class Causes:
     """Knows the entries from which the exceptions of a run come, and the steps that have followed them."""
 
     def __init__(self) -> None:
-        self.steps: list[ReturnedStep] = []
+        self._steps: list[ReturnedStep] = []  # in the order of delivery, which is normally that of the entries
         self._causes: dict[int, _Cause] = {}  # by the id of the exception
 
-    def add(self, error: Exception, numbers: list[int]) -> Exception:
-        """Note that the error comes from these entries. If it fails the run, resuming the run forgets them."""
-        self._causes[id(error)] = _Cause(error, numbers, len(self.steps))
+    def note_return(self, step: ReturnedStep) -> None:
+        self._steps.append(step)
+
+    def blame(self, error: Exception, entry_numbers: list[int]) -> Exception:
+        """Note that these entries have caused the error. Returns the error, for the caller to raise."""
+        self._causes[id(error)] = _Cause(error, entry_numbers, len(self._steps))
         return error
 
-    def add_timeouts(self, error: Exception, numbers: list[int]) -> None:
+    def blame_timer(self, error: Exception, entry_numbers: list[int]) -> None:
         """Note the entries of an asyncio timer as the cause of each `TimeoutError` in the error that has none yet."""
-        if not numbers:
+        if not entry_numbers:
             return
         for leaf in leaves(error):
             is_timeout = any(isinstance(link, TimeoutError) for link in _chain(leaf))
             if is_timeout and self._find(leaf) is None:
-                steps_before = bisect_left(self.steps, numbers[-1], key=lambda step: step.number)
-                self._causes[id(leaf)] = _Cause(leaf, numbers, steps_before)
+                fired_at = entry_numbers[-1]
+                steps_before = bisect_left(self._steps, fired_at, key=lambda step: step.entry_number)
+                self._causes[id(leaf)] = _Cause(leaf, entry_numbers, steps_before)
 
     def entries(self, error: BaseException) -> set[int]:
         """Return the entries that have caused the error. If it has none, follow its `__cause__` or `__context__`."""
-        return {number for cause in self._find_all(error) for number in cause.numbers}
+        return {number for cause in self._find_all(error) for number in cause.entry_numbers}
 
     def first_compensation(self, error: BaseException) -> int:
         """Return the entry number of the first step that compensated for the function's final error, or 0."""
-        starts = [cause.steps_before for cause in self._find_all(error)]
-        start = min(starts, default=self._end_of_work())
-        numbers = [step.number for step in self.steps[start:] if step.is_handling_error or step.is_root]
-        return min(numbers, default=0)
+        causes = self._find_all(error)
+        if causes:
+            later_steps = self._steps[min(cause.steps_before for cause in causes) :]
+        else:  # the function has raised by itself, some time after its last ordinary step
+            later_steps = self._steps_after_main_work()
+        return min([step.entry_number for step in later_steps if step.may_compensate], default=0)
 
-    def _end_of_work(self) -> int:
-        """Return the index after the last step that the function's own branch has called outside of handlers."""
-        end = 0
-        for index, step in enumerate(self.steps):
-            if step.is_root and not step.is_handling_error:
-                end = index + 1
-        return end
+    def _steps_after_main_work(self) -> list[ReturnedStep]:
+        start = 0
+        for index, step in enumerate(self._steps):
+            if step.is_main_work:
+                start = index + 1
+        return self._steps[start:]
 
     def _find_all(self, error: BaseException) -> list[_Cause]:
+        """Return the known cause of an exception, or those of all members of an exception group."""
         causes = map(self._find, leaves(error))
         return [cause for cause in causes if cause is not None]
 

@@ -1,4 +1,10 @@
-"""Children: workflows or ordinary tasks that a run starts, and whose outcome the cluster appends to its journal."""
+"""Children: workflows or ordinary tasks that a run starts. A child has two entries in the run's journal:
+
+    shipment = await child(ship, 7)    # the run commits a CHILD entry together with the new task
+    await shipment.result()            # the cluster appends a CHILD_END entry, under the same key, with the outcome
+
+A replay finds these entries, and so neither starts the child again nor waits for it again.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -12,8 +18,8 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.deliveries import EntryRequest
 from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import load_error
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
@@ -31,12 +37,16 @@ class Child(Generic[R]):
     def __init__(self, run: Run, operation: Operation, started: JournalEntry, decode: Callable[[bytes], Any]) -> None:
         self.id = started.data.decode()  # the task's id
         self._run = run
-        self._operation = operation
+        self._start = operation  # the call of `child` that has started the task
         self._decode = decode
-        # A placeholder for the result if a dry run has only pretended to start the child, and otherwise None.
-        self._unknown = run.unknown_result(started)
-        self._end: JournalEntry | None = None
-        self._waiting = asyncio.Lock()  # the end is delivered once, but several branches may ask for it
+        # A replay that only checks new code starts no child, and has a placeholder for its result. Otherwise None.
+        self._dry_run_result = run.unknown_result(started)
+        self._outcome_entry: JournalEntry | None = None
+        self._outcome_lock = asyncio.Lock()  # the entry is delivered once, but several asyncio tasks may ask for it
+
+    @property
+    def _is_unfinished(self) -> bool:
+        return self._start.key in self._run.journal.index.children
 
     @awaited
     async def result(self, timeout: Duration | None = None) -> R:
@@ -44,46 +54,53 @@ class Child(Generic[R]):
 
         timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
         """
-        run = self._run
-        started = self._operation
-        if self._unknown is not None:
-            return cast(R, self._unknown)
-        branch = run.loop.branches.current()
-        seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
-        async with asyncio.timeout(seconds), self._waiting:
-            # The entry with the child's outcome has the same key as the entry of its start. Waiting writes no entry.
-            operation = replace(started, kind="result", branch=branch, record_number=0)
-            action = self._resume if started.key in run.journal.retried_keys else None
-            request = EntryRequest(operation, action, reason=f"child {started.name}", is_wait=True)
-            if self._end is None:
-                self._end = await run.receive(request)
-            end = self._end
+        if self._dry_run_result is not None:
+            return cast(R, self._dry_run_result)
 
-        if end.state == DONE:
-            return cast(R, decode_or_stop(run, self._decode, end.data))
-        error = TaskCancelled(self.id) if end.state == CANCELLED else TaskFailed(end.error)
-        raise run.causes.add(error, [end.number])
+        seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
+        async with asyncio.timeout(seconds):
+            outcome = await self._wait_for_outcome()
+        if outcome.state == DONE:
+            return cast(R, decode_or_stop(self._run, self._decode, outcome.data))
+        error = TaskCancelled(self.id) if outcome.state == CANCELLED else TaskFailed(outcome.error)
+        raise self._run.causes.blame(error, entry_numbers=[outcome.number])
+
+    async def _wait_for_outcome(self) -> JournalEntry:
+        async with self._outcome_lock:
+            if self._outcome_entry is None:
+                self._outcome_entry = await self._run.receive(self._outcome_request())
+            return self._outcome_entry
+
+    def _outcome_request(self) -> EntryRequest:
+        run = self._run
+        # The wait shares the key of the start. It writes no entry of its own, so it has no record.
+        wait = replace(self._start, kind="result", branch=run.loop.branches.current(), record_number=0)
+        was_run_resumed_after_failure = self._start.key in run.journal.index.retried_keys
+        action = self._resume if was_run_resumed_after_failure else None
+        return EntryRequest(wait, action, reason=f"child {self._start.name}", is_wait=True)
 
     @awaited
     async def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
         """Send a signal to the child, exactly once. The arguments and errors are those of `Handle.signal`."""
-        operation = txn.signal(self.id, name, value, kind=kind)
-        operation.is_exact = True  # the id comes from the cluster, and needs no look-up
+        signal = txn.signal(self.id, name, value, kind=kind)
+        signal.is_exact = True  # the id comes from the cluster, and needs no look-up
 
         async def send() -> None:
-            current()._append(operation)
+            current()._append(signal)  # the signal is committed together with the step's entry
 
-        await step.using(name=f"signal {name} to {self._operation.name}", key=self._operation.key, retries=0)(send)
+        signal_step = step.using(name=f"signal {name} to {self._start.name}", key=self._start.key, retries=0)
+        await signal_step(send)
 
     @awaited
     async def cancel(self) -> None:
         """Cancel the child, unless it has finished. `result` waits until it has stopped."""
 
         async def cancel() -> None:
-            if self._operation.key in self._run.journal.children:
+            if self._is_unfinished:
                 await self._run.journal.store.cancel_child(self.id)
 
-        await step.using(name=f"cancel {self._operation.name}", key=self._operation.key)(cancel)
+        cancel_step = step.using(name=f"cancel {self._start.name}", key=self._start.key)
+        await cancel_step(cancel)
 
     async def _resume(self) -> None:
         """Resume a child whose failure had failed the run. Starting a new one would repeat its completed steps."""
@@ -92,9 +109,9 @@ class Child(Generic[R]):
             await journal.store.resume_child(self.id)
         except ClientError as error:
             await journal.refresh()  # the child may have been resumed by hand, and have completed
-            if self._operation.key in journal.children:
+            if self._is_unfinished:
                 text = f"the child {self.id} cannot be resumed: {error.message}"
-                await journal.write(failed_entry(self._run, self._operation, error, text))
+                await journal.write(failed_entry(self._run, self._start, error, text))
 
 
 @awaited
@@ -108,16 +125,17 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
         raise InvalidOption(f"a child must be registered with @app.workflow or @app.task, not {function!r:.200}")
 
     task = function.task(*args, **kwargs)
+    # A replay recognises the call by the child's id, or by its arguments if that id is random.
     has_chosen_id = "id" in function._options
     identity = task.id if has_chosen_id else function._signature().normalise(args, kwargs)
     operation = run.operation("child", task.name, function.name, identity)
-    entry = await run.receive(EntryRequest(operation, lambda: _start(run, operation, task)))
+    entry = await run.receive(EntryRequest(operation, lambda: _submit(run, operation, task)))
     if entry.error:
-        raise run.causes.add(load_error(entry), [entry.number])
+        raise run.causes.blame(load_error(entry), entry_numbers=[entry.number])
     return Child(run, operation, entry, function.decode_result)
 
 
-async def _start(run: Run, operation: Operation, task: Task) -> None:
+async def _submit(run: Run, operation: Operation, task: Task) -> None:
     """Submit the child in one commit with its entry. If the cluster refuses it, record that error instead."""
     try:
         await run.journal.write(run.entry(operation, Kind.CHILD, data=task.id.encode()), tasks=[task])

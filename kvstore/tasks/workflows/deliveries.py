@@ -1,130 +1,83 @@
 """Decides which operation receives which entry of the journal next.
 
-The oldest requested entry goes first, and the branches run until they are blocked before the next one follows. So
-they see the same order of events in every replay.
+The oldest requested entry goes first, and the run's asyncio tasks run until they are blocked before the next one
+follows. So they see the same order of events in every replay.
 
 The journal sorts its undelivered entries into *slots*: one for each operation, and one for each signal's name. The
 first entry of a requested slot is an *offer*. *Events* are the entries that the cluster writes: signals, and the ends
 of children.
 """
 
-import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
-from contextvars import copy_context
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.journal import Journal, signal_slot
-from kvstore.tasks.workflows.replay import Operation, Replay
+from kvstore.tasks.workflows.entries import Kind, is_event
+from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.replay import Replay
 
-Action: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
+FIRST_EVENT: Final = 0  # no event has a lower number, so `events_blocked_from=FIRST_EVENT` blocks them all
 
-ALL_EVENTS: Final = 0  # as `events_blocked_from`, it holds back all signals and ends of children
+RequestSet: TypeAlias = dict[EntryRequest, None]  # an ordered set
 
 
-@final
-class EntryRequest(asyncio.Future[JournalEntry]):
-    """An operation's request for its next entry, or for a signal.
+class Delivery(NamedTuple):
+    """An entry, and the request that is going to receive it."""
 
-    action: writes the entry, if the journal does not have it.
-    signal: the name of the signal that it accepts, or "" for none.
-    due_ms: the log time before which the action does not start, and after which no signal is accepted; 0 for none.
-    reason: what the operation waits for, if it may have to wait without a worker.
-    is_wait: the run may finish or be cancelled without this entry.
-    """
-
-    def __init__(
-        self,
-        operation: Operation,
-        action: Action | None = None,
-        *,
-        signal: str = "",
-        due_ms: int = 0,
-        reason: str = "",
-        is_wait: bool = False,
-    ) -> None:
-        super().__init__()
-        self.operation = operation
-        self.action = action
-        self.signal = signal
-        self.due_ms = due_ms
-        self.reason = reason
-        self.is_wait = is_wait
-        self.context = copy_context()
-        self.attempt_context = operation.branch.attempt_context
-        self.task: asyncio.Task[object] | None = None  # runs the action
-        # For a step: called instead of cancelling. The request is then cancelled by its next entry.
-        self.interrupt: Callable[[EntryRequest], None] | None = None
-        self.is_interrupted = False
-        self._cancel_message: object = None
-
-    @property
-    def slots(self) -> tuple[str, ...]:
-        """The slots of the journal from which this request takes an entry."""
-        if self.signal:
-            return self.operation.key, signal_slot(self.signal)
-        return (self.operation.key,)
-
-    @property
-    def is_effect(self) -> bool:
-        """Whether the action runs a step or starts a child."""
-        return self.operation.has_effect and not self.is_interrupted
-
-    def cancel(self, msg: object = None) -> bool:
-        """Cancel the request. A step is only interrupted, and its request ends when the journal has recorded that."""
-        if self.interrupt is None or self.done():
-            return super().cancel(msg)
-        if not self.is_interrupted:
-            self.is_interrupted = True
-            self._cancel_message = msg
-            self.interrupt(self)
-        return True
-
-    def accepts(self, entry: JournalEntry) -> bool:
-        is_late = entry.kind == Kind.SIGNAL and 0 < self.due_ms < entry.time_ms
-        return not (self.done() or is_late)
-
-    def complete(self, entry: JournalEntry) -> None:
-        if self.is_interrupted:
-            super().cancel(self._cancel_message)
-        else:
-            self.set_result(entry)
+    rank: float
+    slot: str
+    entry: JournalEntry
+    request: EntryRequest
 
 
 class _Offer(NamedTuple):
-    """The first undelivered entry of a slot, which an operation may be waiting for."""
-
     rank: float  # entries are delivered in this order
     number: int
     slot: str
 
 
+class _Timers:
+    """The requests of asyncio's timers, by their due time."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[int, int, EntryRequest]] = []
+        self._tie_breakers = count()
+
+    def add(self, request: EntryRequest) -> None:
+        heappush(self._heap, (request.due_ms, next(self._tie_breakers), request))
+
+    def is_any_due_before(self, time_ms: int) -> bool:
+        while self._heap:
+            due_ms, _, request = self._heap[0]
+            if not request.done():
+                return due_ms < time_ms
+            heappop(self._heap)  # this timer has fired or was cancelled
+        return False
+
+
 class Deliveries:
     """The open requests of a run, and the entries that can be delivered to them."""
 
-    def __init__(self, journal: Journal, replay: Replay) -> None:
+    def __init__(self, journal: Journal, replay: Replay[Any]) -> None:
         self._journal = journal
         self._replay = replay
-        self.requests: dict[EntryRequest, None] = {}
-        self.wait_count = 0  # the number of requests with `is_wait`
+        self.requests: RequestSet = {}
+        self.wait_count = 0  # the number of requests that only wait, such as sleeps
         self.reasons: dict[str, int] = defaultdict(int)  # the number of requests with each reason
-        self._requests_by_slot: dict[str, dict[EntryRequest, None]] = defaultdict(dict)
+        self._requests_by_slot: dict[str, RequestSet] = defaultdict(dict)
         self._offers: list[_Offer] = []  # a heap
-        self._timers: list[tuple[int, int, EntryRequest]] = []  # a heap of asyncio's timers, by their due time
-        self._postponed: dict[str, None] = {}  # the slots whose next entry has arrived after a timer was due
-        self._tie_breakers = count()  # breaks ties in `_timers`
+        self._timers = _Timers()
+        self._postponed: dict[str, None] = {}  # an ordered set of the slots whose next event waits for a timer
 
     def add(self, request: EntryRequest) -> None:
         self.requests[request] = None
         self._count(request, 1)
         if request.operation.kind == "timer" and request.due_ms:
-            heappush(self._timers, (request.due_ms, next(self._tie_breakers), request))
+            self._timers.add(request)
         for slot in request.slots:
             self._requests_by_slot[slot][request] = None
             self.offer(slot)
@@ -154,7 +107,8 @@ class Deliveries:
 
         If not, the run was not waiting then: a stopping worker suspended it to hand it over to another worker.
         """
-        return any(0 < request.operation.record_number <= number for request in self.requests)
+        operations = (request.operation for request in self.requests)
+        return any(operation.has_record and operation.record_number <= number for operation in operations)
 
     def offer(self, slot: str) -> None:
         """Make the slot's next entry a candidate for delivery."""
@@ -164,31 +118,49 @@ class Deliveries:
             heappush(self._offers, _Offer(self._rank(entry), entry.number, slot))
 
     def _rank(self, entry: JournalEntry) -> float:
+        """Return the entry's position in the order of delivery. A subclass may depart from the journal's order."""
         return entry.number
 
-    def select_next(self, events_blocked_from: float) -> float:
-        """Drop offers until the oldest has a receiver. Return its rank, or infinity if no offer is left.
+    def select_next(self, events_blocked_from: float = inf) -> Delivery | None:
+        """Return the next delivery, and drop the offers before it that no request can take now.
 
-        events_blocked_from: hold back the signals and the ends of children from this number on.
+        events_blocked_from: also drop the offers of events from this number on. `offer` brings them back.
         """
         while self._offers:
             offer = self._offers[0]
-            if self._receiver(offer, events_blocked_from) is not None:
-                return offer.rank
+            entry = self._offered_entry(offer, events_blocked_from)
+            if entry is not None:
+                if self._must_follow_timer(entry):
+                    self._postponed[offer.slot] = None
+                elif (request := self._receiver(offer.slot, entry)) is not None:
+                    return Delivery(offer.rank, offer.slot, entry, request)
             heappop(self._offers)
-        return inf
+        return None
 
-    def peek(self) -> tuple[EntryRequest, JournalEntry]:
-        """Return the entry that `select_next` has just found, with its receiver."""
-        offer = self._offers[0]
-        request = self._receiver(offer, events_blocked_from=inf)
-        assert request is not None
-        return request, self._journal.undelivered[offer.slot][0]
+    def _offered_entry(self, offer: _Offer, events_blocked_from: float) -> JournalEntry | None:
+        """Return the offer's entry, unless it has been delivered already or is blocked."""
+        entries = self._journal.undelivered[offer.slot]
+        if not entries or entries[0].number != offer.number:
+            return None
+        is_blocked = is_event(entries[0]) and offer.number >= events_blocked_from
+        return None if is_blocked else entries[0]
+
+    def _must_follow_timer(self, entry: JournalEntry) -> bool:
+        """Whether a timer was due before this event arrived, but no worker was there to fire it."""
+        return is_event(entry) and self._timers.is_any_due_before(entry.time_ms)
+
+    def _receiver(self, slot: str, entry: JournalEntry) -> EntryRequest | None:
+        for request in self._requests_by_slot.get(slot, ()):
+            if request.accepts(entry):
+                return request
+        return None
 
     def deliver(self) -> JournalEntry:
-        """Deliver the entry that `select_next` has just found."""
-        request, _ = self.peek()
-        return self._deliver_from(heappop(self._offers).slot, request)
+        """Carry out the next delivery, which must exist, and return its entry."""
+        delivery = self.select_next()
+        assert delivery is not None
+        heappop(self._offers)
+        return self._deliver_from(delivery.slot, delivery.request)
 
     def _deliver_from(self, slot: str, request: EntryRequest) -> JournalEntry:
         entry = self._journal.undelivered[slot].popleft()
@@ -202,36 +174,8 @@ class Deliveries:
         self._replay.note_delivery(request.operation, entry)
         request.complete(entry)
 
-    def _receiver(self, offer: _Offer, events_blocked_from: float) -> EntryRequest | None:
-        """Return the request that takes the offer now, or None. Postpones an entry that must wait for a timer."""
-        entries = self._journal.undelivered[offer.slot]
-        if not entries or entries[0].number != offer.number:  # the entry has been delivered already
-            return None
 
-        entry = entries[0]
-        if not is_record(entry):  # the cluster has written it: a signal, or the end of a child
-            if entry.number >= events_blocked_from:
-                return None
-            if self._next_timer_ms() < entry.time_ms:
-                # A timer was due before this event arrived, but no worker was there to fire it. The timer goes first.
-                self._postponed[offer.slot] = None
-                return None
-
-        for request in self._requests_by_slot.get(offer.slot, ()):
-            if request.accepts(entry):
-                return request
-        return None
-
-    def _next_timer_ms(self) -> float:
-        while self._timers:
-            due_ms, _, request = self._timers[0]
-            if not request.done():
-                return due_ms
-            heappop(self._timers)
-        return inf
-
-
-def discard(groups: dict[str, dict[EntryRequest, None]], name: str, request: EntryRequest) -> None:
+def discard(groups: dict[str, RequestSet], name: str, request: EntryRequest) -> None:
     """Remove a request from a group, and the group if it is then empty."""
     group = groups.get(name)
     if group is None:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
 
 Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind
@@ -21,6 +22,11 @@ LENIENT_STAMP: Final = 2
 PATCH_APPLIED: Final = b"true"  # the run takes the new code path
 PATCH_SKIPPED: Final = b"false"  # the run takes the old code path; only lenient runs record this
 PATCH_RETIRED: Final = b'"retired"'  # the run takes the new code path, and its code no longer has the old one
+
+
+def is_event(entry: JournalEntry) -> bool:
+    """Whether the cluster has written the entry, as for a signal or the end of a child. Workers write the others."""
+    return not is_record(entry)
 
 
 def stamp_of(entry: JournalEntry, mode: int) -> Sequence[int]:

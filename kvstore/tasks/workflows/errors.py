@@ -21,6 +21,10 @@ class Cancelled(TaskCancelled):
 class ContinueAsNew(BaseException):
     """Carries the new arguments out of the function, past any `except Exception`."""
 
+    def __init__(self, payload: bytes) -> None:
+        super().__init__(payload)
+        self.payload = payload
+
 
 def has_cancelled(error: BaseException) -> bool:
     return any(isinstance(leaf, Cancelled) for leaf in leaves(error))

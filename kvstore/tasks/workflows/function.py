@@ -1,27 +1,29 @@
-"""Workflow functions: task functions whose attempt replays the journal, and may end by suspending the run."""
+"""Workflow functions: task functions whose attempt replays the run's journal, and may end by suspending the run.
+
+A worker calls a workflow like any other task. But the function that it calls is a wrapper, which loads the journal,
+drives the user's function (the *body*) in a `Run` as far as it can go, and then finishes or suspends that run.
+"""
 
 import inspect
 import traceback
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial, wraps
 from types import CodeType
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
 from weakref import WeakSet
 
 from kvstore.client.logs import Logger, log_once
-from kvstore.pb.tasks_pb2 import Suspension, Task, TaskJournalResponse
-from kvstore.tasks.attempt.outcome import Failure
+from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.change import Attempt, current, running
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.cache import RunCache
 from kvstore.tasks.workflows.ending import finish
 from kvstore.tasks.workflows.errors import ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.store import DryStore, Store
+from kvstore.tasks.workflows.store import DryStore, Store, ignore_progress
 from kvstore.tasks.workflows.strict.run import StrictRun
+from kvstore.tasks.workflows.suspending import suspend, take_cached
 from kvstore.tasks.workflows.threads import run_branch
 
 P = ParamSpec("P")
@@ -69,13 +71,13 @@ class WorkflowFunction(TaskFunction[P, R]):
         self.is_async = inspect.iscoroutinefunction(inspect.unwrap(function))
 
         @wraps(function)
-        async def attempt(*args: Any, **kwargs: Any) -> Any:
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
             try:
                 return await self._attempt(args, kwargs)
             except RunStopped as stopped:
                 current()._failure = stopped.failure  # the worker reports this in place of a result
 
-        self.function = attempt  # what the worker calls
+        self.function = wrapper  # what the worker calls
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self._body(*args, **kwargs)
@@ -88,90 +90,59 @@ class WorkflowFunction(TaskFunction[P, R]):
     async def _attempt(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Return the function's result, or raise its error. Raises `RunStopped` if the attempt ends otherwise."""
         attempt = current()
-        cache: RunCache | None = attempt._run_cache
-        run = await self._take_cached(attempt)
+        run = await take_cached(attempt, self._body)
         if run is None:
-            run = await self._start(Store(attempt), (args, kwargs))
+            journal = Journal(Store(attempt))
+            await journal.load()
+            run = self._new_run(journal, args, kwargs)
 
         try:
             suspension = await run.advance()
         except BaseException:
             await run.close()
             raise
-        if suspension is None:
-            await run.close()
-            return await finish(run, attempt)
+        if suspension is not None:
+            outcome = await suspend(run, attempt, suspension)
+            raise RunStopped(outcome)
+        await run.close()
+        return await finish(run, attempt)
 
-        if cache is not None and _may_stay_in_memory(attempt):
-            await cache.keep(run)
-        else:
-            await run.close()
-        raise RunStopped(_suspended(run, attempt, suspension))
-
-    async def _start(self, store: Store, call: tuple[Sequence[Any], dict[str, Any]], loaded: int | None = None) -> Run:
-        """Load the journal, and return a run that is about to replay it. `loaded` is as in `Journal.load`."""
-        journal = Journal(store)
-        await journal.load(loaded)
-        args, kwargs = call
+    def _new_run(self, journal: Journal, args: Sequence[Any], kwargs: dict[str, Any]) -> Run:
+        """Return a run that is about to replay the journal."""
         if journal.continued.number:  # `continue_as_new` has replaced the arguments
             args, kwargs = self.decode_arguments(journal.continued.data)
         body = partial(self._body, *args, **kwargs)
         if self.is_async:
-            return self._run_type(journal, self, partial(_call, body))
-        return self._run_type(journal, self, partial(run_branch, body))
+            return self._run_type(journal, self, partial(_call_in_task, body))
+        return self._run_type(journal, self, partial(run_branch, body))  # runs the body in a thread
 
-    async def _take_cached(self, attempt: Attempt) -> Run | None:
-        """Take the run out of the worker's cache and bring it up to date. Returns None if it needs a full replay."""
-        if attempt._run_cache is None:
-            return None
-        run: Run | None = attempt._run_cache.take(attempt.id)
-        if run is None:
-            return None
+    async def dry_run(self, original: Attempt, snapshot: TaskJournalResponse, loaded_until: int | None = None) -> Run:
+        """Start a run that replays a snapshot of a journal, without running steps or writing entries.
 
-        is_current = False
-        try:
-            is_current = run.function._body is self._body and await run.journal.load_more(Store(attempt))
-        finally:
-            if not is_current:
-                await run.close()
-        if not is_current:
-            return None
-        run.enter_attempt(attempt)
-        return run
-
-    async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Run:
-        """Start a run that replays `journal` without any effect.
-
-        loaded: if a real attempt starts the dry run, the number of the newest entry when that attempt began.
+        loaded_until: on a worker, the number of the newest entry when `original` began. None in an offline check.
         """
-        attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
-        attempt.name = self.name
-        attempt.failure = real.failure
-        attempt.headers = real.headers
-        attempt._payload = real._payload
+        is_on_worker = loaded_until is not None  # there the body's I/O outside steps is repeated anyway
+        attempt = _dry_copy(original, self.name)
         token = running.set(attempt)
         try:
-            store = DryStore(attempt, journal, repeats_io=loaded is not None)
-            return await self._start(store, self.decode_arguments(real._payload), loaded)
+            journal = Journal(DryStore(attempt, snapshot, repeats_io=is_on_worker))
+            args, kwargs = self.decode_arguments(original._payload)
+            await journal.load(loaded_until)
+            return self._new_run(journal, args, kwargs)
         finally:
             running.reset(token)
 
 
-async def _call(body: Callable[[], Any]) -> Any:
+async def _call_in_task(body: Callable[[], Any]) -> Any:
+    """Delay the call until the run's task has started, since a decorator of the body may run code at once."""
     return await body()
 
 
-def _may_stay_in_memory(attempt: Attempt) -> bool:
-    # The writes, tasks and conditions that the function has collected in `current()` belong to this attempt. Only a
-    # full replay would collect them again for the next attempt.
-    has_collected = any([attempt.operations, attempt.tasks, attempt.compares, attempt._reads])
-    return not has_collected and not attempt._is_stopping()
-
-
-def _suspended(run: Run, attempt: Attempt, suspension: Suspension) -> Failure:
-    """Return the outcome of an attempt that suspends its run, with the error of a step that awaits its retry."""
-    outcome = Failure(error="", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension)
-    step_failure = next(iter(run.step_failures.values()), None)
-    if step_failure is None:
-        return outcome
-    return replace(outcome, step_error=step_failure.error, exception=step_failure.exception)
+def _dry_copy(original: Attempt, name: str) -> Attempt:
+    """Return an attempt with the same inputs, whose writes and progress reports go nowhere."""
+    attempt = Attempt(original.id, original.number, tell=ignore_progress, results=original.results, app=original._app)
+    attempt.name = name
+    attempt.failure = original.failure
+    attempt.headers = original.headers
+    attempt._payload = original._payload
+    return attempt

@@ -19,7 +19,8 @@ from typing import Any, Final, NoReturn, Protocol, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
-from kvstore.tasks.workflows.branches import Branch, Branches, branch_context
+from kvstore.tasks.workflows.branches import Branch, Branches
+from kvstore.tasks.workflows.context import branch_context
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew
 from kvstore.tasks.workflows.ordering import OrderedLoop
 

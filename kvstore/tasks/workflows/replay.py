@@ -14,6 +14,7 @@ that its own branch has made. Older workers stored no hashes, so their records a
 from collections import OrderedDict, defaultdict
 from dataclasses import dataclass
 from math import inf
+from typing import Generic, TypeVar
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
@@ -46,7 +47,10 @@ class Operation:
         return self.kind in ("step", "child")
 
 
-class Replay:
+OperationT = TypeVar("OperationT", bound=Operation)
+
+
+class Replay(Generic[OperationT]):
     """Assigns keys to operations, and tracks the records that no operation has claimed yet."""
 
     def __init__(self, journal: Journal) -> None:
@@ -59,11 +63,11 @@ class Replay:
 
     def expect_more(self) -> None:
         """Take over the records that the journal has loaded."""
-        for entry in self._journal.records_to_claim:
+        for entry in self._journal.past.records_to_claim:
             if entry.key not in self._used_keys:
                 self._expect(entry)
-        self._journal.records_to_claim.clear()
-        self._journal.newly_loaded.clear()
+        self._journal.past.records_to_claim.clear()
+        self._journal.past.newly_loaded.clear()
 
     def _expect(self, entry: JournalEntry) -> None:
         self.unclaimed[entry.key] = entry
@@ -81,7 +85,7 @@ class Replay:
             key = f"{identity}.{self._last_suffixes[identity]}"
             if key in self._used_keys:
                 continue
-            owner = self._journal.branch_by_key.get(key)
+            owner = self._journal.index.branch_by_key.get(key)
             if owner is None or self._is_successor(branch, owner, key):
                 return key
 
@@ -93,12 +97,14 @@ class Replay:
         """
         if branch is None or key in self.unclaimed:
             return False
-        record_number = self._journal.first_number_by_key.get(key, inf)
-        next_resume = next((resume.number for resume in self._journal.resumes if resume.number > record_number), inf)
-        is_new_branch = self._journal.first_number_by_branch.get(branch.id, inf) >= next_resume
+        record_number = self._journal.index.first_number_by_key.get(key, inf)
+        next_resume = next(
+            (resume.number for resume in self._journal.index.resumes if resume.number > record_number), inf
+        )
+        is_new_branch = self._journal.index.first_number_by_branch.get(branch.id, inf) >= next_resume
         return is_new_branch and owner not in branch.branches.live_ids
 
-    def begin(self, operation: Operation) -> None:
+    def begin(self, operation: OperationT) -> None:
         """Give an operation its key."""
         key = self._recorded_key(operation)
         if key is None or key in self._used_keys:
@@ -106,15 +112,15 @@ class Replay:
         operation.called_after = self.last_delivered
         self.claim(operation, key)
 
-    def _recorded_key(self, operation: Operation) -> str | None:
-        return self._journal.key_by_call.get(operation.call_hash)
+    def _recorded_key(self, operation: OperationT) -> str | None:
+        return self._journal.index.key_by_call.get(operation.call_hash)
 
-    def claim(self, operation: Operation, key: str) -> None:
+    def claim(self, operation: OperationT, key: str) -> None:
         """Give the operation this key, and the record under it if an earlier attempt has written one."""
         self._used_keys.add(key)
-        record_number = self._journal.first_number_by_key.get(key, 0)
+        record_number = self._journal.index.first_number_by_key.get(key, 0)
         operation.key = key
-        operation.record_number = record_number if record_number <= self._journal.loaded_until else 0
+        operation.record_number = record_number if record_number <= self._journal.past.loaded_until else 0
         self._remove_unclaimed(key)
 
     def _remove_unclaimed(self, key: str) -> None:
@@ -125,7 +131,7 @@ class Replay:
         for key in [key for key, entry in self.unclaimed_patches.items() if entry.name == name]:
             self._remove_unclaimed(key)
 
-    def note_delivery(self, _operation: Operation, entry: JournalEntry, /) -> None:
+    def note_delivery(self, _operation: OperationT, entry: JournalEntry, /) -> None:
         self.last_delivered = max(self.last_delivered, entry.number)
 
 

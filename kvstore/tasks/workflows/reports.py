@@ -6,9 +6,9 @@ from typing import Any, final
 from kvstore.client.durations import InvalidOption
 from kvstore.common import codec
 from kvstore.common.task_rules import STATUS_BYTES_MAX
-from kvstore.tasks.workflows.branches import active
-from kvstore.tasks.workflows.deliveries import EntryRequest
+from kvstore.tasks.workflows.context import active
 from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited
 

@@ -29,10 +29,12 @@ from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.actions import ACTIONS_MAX, Actions
-from kvstore.tasks.workflows.branches import Branch, Branches, active, is_handling_error
+from kvstore.tasks.workflows.branches import Branch, Branches
 from kvstore.tasks.workflows.causes import Causes
-from kvstore.tasks.workflows.deliveries import Deliveries, EntryRequest
+from kvstore.tasks.workflows.context import active, is_handling_error
+from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.loop import RunLoop
@@ -79,7 +81,7 @@ Starter: TypeAlias = Callable[[], Awaitable["Run"]]  # returns a new run on a `D
 
 
 class Run(ABC):
-    replay: Replay
+    replay: Replay[Any]
     deliveries: Deliveries
     _branches_type = Branches
     _operation_type: Callable[..., Operation] = Operation
@@ -118,7 +120,9 @@ class Run(ABC):
 
     @property
     def is_replaying(self) -> bool:
-        return self.is_closed or self.journal.store.is_dry or self.replay.last_delivered <= self.journal.acted_until
+        if self.is_closed or self.journal.store.is_dry:
+            return True
+        return self.replay.last_delivered <= self.journal.past.acted_until
 
     # The methods that each mode implements or overrides
 
@@ -144,7 +148,7 @@ class Run(ABC):
     @property
     def open_cancel_requests(self) -> list[int]:
         """The CANCEL entries that still count after `continue_as_new`."""
-        return self.journal.cancel_requests
+        return self.journal.index.cancel_requests
 
     def result(self) -> Any:
         """Return the result of the function that has ended, or raise its error."""
@@ -166,7 +170,7 @@ class Run(ABC):
         """Whether an operation must yield to the event loop once before it begins to wait."""
         # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
-        return operation.branch.was_thrown_into or self.is_closed
+        return operation.branch.proxy.was_thrown_into or self.is_closed
 
     def _expect_more(self) -> None:
         self.replay.expect_more()
@@ -199,7 +203,7 @@ class Run(ABC):
         entry.call = operation.call_hash
         if kind == Kind.STEP and self.is_cancelled:
             # Mark the step itself as compensation, because a run that is stopped by force gets no FAILED entry.
-            entry.compensated_from = self.journal.cancelling_at
+            entry.compensated_from = self.journal.index.cancelling_at
         return entry
 
     async def receive(self, request: EntryRequest) -> JournalEntry:
@@ -264,7 +268,7 @@ class Run(ABC):
             async with slots:
                 await self.journal.store.cancel_child(id_)
 
-        await asyncio.gather(*map(cancel, self.journal.children.values()))
+        await asyncio.gather(*map(cancel, self.journal.index.children.values()))
         await self.journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling", data=note.encode()))
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
@@ -290,7 +294,7 @@ class Run(ABC):
             begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
             ended = await self.wait(operation, begun, "timer" if is_sleep else "timeout")
             if not operation.is_handling_error:
-                operation.branch.last_timer = [begun.number, ended.number]
+                operation.branch.last_timer_entries = [begun.number, ended.number]
 
         return sleep()
 
@@ -323,7 +327,7 @@ class Run(ABC):
     def _offer(self, slot: str) -> None:
         self.deliveries.offer(slot)
         # A step that writes an entry is about to end, and `_action_ended` wakes the run then.
-        if asyncio.current_task() not in self._actions.running_steps:
+        if asyncio.current_task() not in self._actions.steps.running:
             self._changed.set()
 
     def _action_ended(self, error: BaseException | None) -> None:
@@ -334,7 +338,7 @@ class Run(ABC):
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         """Note that a branch is about to raise. A subclass may return a future for which it must wait first."""
         branch.has_failed_before = self.is_replaying
-        self.causes.add_timeouts(error, branch.last_timer)
+        self.causes.blame_timer(error, branch.last_timer_entries)
         return None
 
     # The attempt
@@ -354,7 +358,7 @@ class Run(ABC):
             await self._deliver_all()
             if not self.is_finished:
                 self._start_actions()
-            if not (actions.running_steps or actions.running_writes):
+            if not (actions.steps.running or actions.writes.running):
                 if self.is_finished:
                     return None
                 if self._is_handing_over or not self._may_wake_without_entry:
@@ -364,12 +368,12 @@ class Run(ABC):
     @property
     def _may_wake_without_entry(self) -> bool:
         """Whether a branch may go on without an entry, because it polls or awaits a foreign thread."""
-        return self.loop.is_busy or bool(self.loop.branches.awaiting_foreign)
+        return self.loop.is_busy or bool(self.loop.branches.awaiting_untracked)
 
     @property
     def _is_handing_over(self) -> bool:
         """Whether the worker is stopping, and leaves the next steps to another one."""
-        return bool(self._actions.ready_steps) and self.journal.store.is_stopping()
+        return bool(self._actions.steps.ready) and self.journal.store.is_stopping()
 
     @property
     def is_finished(self) -> bool:
@@ -384,8 +388,8 @@ class Run(ABC):
                 break
             if delivered % DELIVERIES_MAX == 0:
                 await asyncio.sleep(0)
-        if self._actions.due_ms and not self.journal.store.is_dry:
-            self._actions.advance_to(self.journal.now_ms)
+        if self._actions.next_due_ms() and not self.journal.store.is_dry:
+            self._actions.advance_to(self.journal.clock.now_ms())
 
     async def _run_branches(self) -> None:
         """Let the branches run until they are blocked, or are assumed to be in a polling loop."""
@@ -431,8 +435,8 @@ class Run(ABC):
             seconds = POLL_SECONDS
         else:
             seconds = CANCEL_POLLS * POLL_SECONDS
-        if due_ms := self._actions.due_ms:
-            seconds = min(seconds, (due_ms - self.journal.now_ms) / 1000)
+        if due_ms := self._actions.next_due_ms():
+            seconds = min(seconds, (due_ms - self.journal.clock.now_ms()) / 1000)
         if not await self._wait_for_change(max(seconds, 0.001)):
             await self.journal.refresh()
 
@@ -454,12 +458,12 @@ class Run(ABC):
             problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
             raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
         reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))
-        return suspension(until_ms=self._actions.due_ms, reason=reason[:1000])
+        return suspension(until_ms=self._actions.next_due_ms(), reason=reason[:1000])
 
     async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self.is_closed = True
-        running = [task for task in (*self._actions.running_steps, *self._actions.running_writes) if task.cancel()]
+        running = [task for task in (*self._actions.steps.running, *self._actions.writes.running) if task.cancel()]
         for request in self.deliveries.requests:
             request.interrupt = None
             request.cancel()
@@ -488,6 +492,6 @@ class Run(ABC):
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""
-        if not (self.loop.branches.live or self._actions.running_steps or self._actions.running_writes):
+        if not (self.loop.branches.live or self._actions.steps.running or self._actions.writes.running):
             self.loop.branches.root = None
             del self.journal, self.replay, self.loop, self.deliveries, self.root, self._actions

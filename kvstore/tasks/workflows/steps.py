@@ -24,8 +24,8 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.causes import ReturnedStep
-from kvstore.tasks.workflows.deliveries import EntryRequest
 from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
@@ -193,8 +193,8 @@ class _Step:
             )
 
         if entry.error:
-            raise run.causes.add(load_error(entry), [*failures, entry.number])
-        run.causes.steps.append(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is run.root))
+            raise run.causes.blame(load_error(entry), [*failures, entry.number])
+        run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is run.root))
 
         unknown = run.unknown_result(entry)
         if unknown is not None:  # a dry run has not called the function

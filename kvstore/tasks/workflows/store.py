@@ -150,3 +150,7 @@ class DryStore(Store):
 
     async def resume_child(self, id_: str) -> None:
         pass
+
+
+def ignore_progress(_text: str) -> None:
+    """Discard a progress report of a simulated attempt."""

@@ -12,7 +12,9 @@ from kvstore.client.types import Bytes, to_bytes
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import TaskCancelled, TaskFailed, TaskFunction
 from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.inline_client import CrashPlan
 from kvstore.tasks.workflows.inline_cluster import InlineCluster
+from kvstore.tasks.workflows.inline_worker import InlineWorker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -54,18 +56,21 @@ class InlineRun:
         """Like `run`, for tests that are coroutines."""
         task = function.task(*args, **kwargs)
         start_ms = int(1000 * time.time())
-        cluster = InlineCluster(function.app, self._keys, start_ms, values={})
-        expected = await cluster.run(task, self._events)
+        cluster = InlineCluster(self._keys, start_ms)
+        no_crash = CrashPlan()
+        expected = await InlineWorker(function.app, cluster, no_crash).run(task, self._events)
         self.keys = expected["keys"]
         self.elapsed = (cluster.now_ms - start_ms) / 1000
         self.journal = [JournalEntry.of(entry, offset_ms=0) for entry in cluster.journals[task.id]]
 
-        end = cluster.ends.get(task.id)
+        record = cluster.records[task.id]
+        end = record.outcome
         if end is None:
-            raise AssertionError(f"the run would wait for ever: {cluster.reasons[task.id]}")
+            raise AssertionError(f"the run would wait for ever: {record.wait_reason}")
         if self._crash:
-            for crash_number, where in enumerate(cluster.crash_points, start=1):
-                crashing = InlineCluster(function.app, self._keys, start_ms, cluster.values, crash_at=crash_number)
+            for crash_number, where in enumerate(no_crash.points, start=1):
+                plan = CrashPlan(crash_at=crash_number, random_values=no_crash.random_values)
+                crashing = InlineWorker(function.app, InlineCluster(self._keys, start_ms), plan)
                 _assert_unchanged(expected, await crashing.run(task, self._events), where)
 
         if end.state == pb.CANCELLED:

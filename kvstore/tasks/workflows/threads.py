@@ -13,7 +13,7 @@ from kvstore.client.logs import Logger
 from kvstore.tasks.change import current
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
-from kvstore.tasks.workflows.branches import in_handler, is_handling_error
+from kvstore.tasks.workflows.context import in_handler, is_handling_error
 from kvstore.tasks.workflows.run import current_run, in_workflow
 
 P = ParamSpec("P")
@@ -97,7 +97,7 @@ async def _carry_out(operation: _Operation, is_in_handler: bool) -> Any:
 async def run_branch(function: Callable[[], R]) -> R:
     """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
     loop = current_run().loop
-    note_call = loop.branches.current().follow_thread()
+    note_call = loop.branches.current().site_recorder_for_thread()
     # From the thread: (an operation, the future for its outcome), or at the end (the function's result, None).
     inbox: asyncio.Queue[tuple[Any, Future[_Result] | None]] = asyncio.Queue()
     reply: Future[_Result] | None = None  # what the thread is waiting for

@@ -70,7 +70,7 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     if begun.kind == Kind.WAIT:
         entry = await run.wait(operation, begun, reason=f"signal {name}", signal=name)
     if entry.kind == Kind.TIMEOUT:
-        raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
+        raise run.causes.blame(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
     return _signal_value(run, entry, name, kind)
 
 
@@ -85,7 +85,7 @@ def _signal_value(run: Run, entry: JournalEntry, name: str, kind: Any) -> Any:
     try:
         return codec.decode_untagged(json.loads(entry.data or b"null"), kind)
     except Exception as error:  # a constructor or a validator may raise anything
-        raise run.causes.add(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
+        raise run.causes.blame(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
 
 
 def _checked_ms(option: str, value: Duration | datetime) -> int:
@@ -98,6 +98,6 @@ def _checked_ms(option: str, value: Duration | datetime) -> int:
 def _remaining_ms(run: Run, value: Duration | datetime) -> int:
     remaining_ms = _checked_ms("", value)  # it was validated before, so no error needs the option's name
     if isinstance(value, datetime):
-        now_unix_ms = run.journal.now_ms - run.journal.offset_ms
+        now_unix_ms = run.journal.clock.now_ms() - run.journal.offset_ms
         remaining_ms -= now_unix_ms
     return max(remaining_ms, 0)

@@ -1,6 +1,7 @@
-"""The branches of a *lenient* run, whose workflow is not strict. They track their call sites and the cancellation.
+"""The branches (asyncio tasks) of a *lenient* run, whose code may change while the run is in progress.
 
-A branch is an asyncio task of a workflow run. A `Site` is a line of the user's code, with the calls that led there.
+Such a run is cancelled by raising `Cancelled` in each branch. So a branch tracks whether it has seen that exception.
+It also tracks its `Site`, a line of the user's code with the calls that led there, which tells cleanup from other work.
 """
 
 import asyncio
@@ -8,7 +9,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, cast, final
 
-from kvstore.tasks.workflows.branches import Branch, Branches, calling_frames
+from kvstore.tasks.workflows.branches import Branch, Branches
+from kvstore.tasks.workflows.coroutine_proxy import calling_frames
 from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.lenient.sites import Site, site_of
 
@@ -18,26 +20,30 @@ class LenientBranch(Branch):
     branches: "LenientBranches"
     depth = 0  # the number of its ancestors
     site = Site()  # where it was started
-    last_record = 0  # in a replay: the number of the first journal entry of its last operation
+    reached_entry = 0  # how far it has come: the number of the journal entry at which its latest call began
     has_seen_cancel = False  # `Cancelled` has been raised in this branch
     has_resumed_work = False  # the branch has caught `Cancelled` and tried to continue its normal work
-    late_parent: "LenientBranch | None" = None  # its parent, if it was started after the cancellation began
+    parent_if_started_after_cancel: "LenientBranch | None" = None
 
     def _inherit(self, parent: Branch) -> None:
         assert isinstance(parent, LenientBranch)
         self.depth = parent.depth + 1
         self.site = parent.calling_site()
-        self.last_record = parent.last_record
+        self.reached_entry = parent.reached_entry
         self.has_seen_cancel = parent.has_seen_cancel
         self.has_resumed_work = parent.has_resumed_work
         if self.branches.is_cancelled:
-            self.late_parent = parent
+            self.parent_if_started_after_cancel = parent
 
     def calling_site(self) -> Site:
         return site_of(calling_frames(), self.site)
 
-    def follow_thread(self) -> Callable[[], None]:
-        """Return a function that sets `site` from a thread's stack, which the branch's own stack does not show."""
+    def site_recorder_for_thread(self) -> Callable[[], None]:
+        """Return a callback that sets `site` from the stack of its caller.
+
+        A synchronous workflow runs in a thread, so the branch's own stack does not show the user's code. That thread
+        calls the callback before each step, sleep or wait.
+        """
         start = self.site
 
         def note_site() -> None:
@@ -50,6 +56,7 @@ class LenientBranch(Branch):
 
     @property
     def is_exiting(self) -> bool:
+        """Whether the branch was started, or is blocked, in the exit of a context manager."""
         return self.site.is_exiting or super().is_exiting
 
     def result(self) -> Any:
@@ -57,20 +64,22 @@ class LenientBranch(Branch):
         try:
             return super().result()
         except Exception as error:
-            caller = asyncio.current_task() if asyncio._get_running_loop() else None
-            if isinstance(caller, LenientBranch) and has_cancelled(error):
+            caller = _calling_branch()
+            if caller is not None and has_cancelled(error):
                 caller.has_seen_cancel = True
             raise
 
     def throw(self, error: Exception) -> None:
         """Raise an exception where the branch is blocked."""
         if self.awaited is None or self.awaited.done():
-            self._proxy.to_throw = error  # the branch is about to resume, and gets the error then
+            self.proxy.to_throw = error  # the branch is about to resume, and gets the error then
         else:
             self.awaited.set_exception(error)
 
     def note_throw(self, error: BaseException) -> None:
-        # A `TaskGroup` cancels its parent when a task has failed, and raises that task's exception itself.
+        """Note whether the exception with which the branch resumes tells it of the cancellation."""
+        # When a task of a `TaskGroup` ends with `Cancelled`, only a `CancelledError` is thrown into the parent. The
+        # group catches that and raises the task's `Cancelled` inside the parent, where this hook cannot see it.
         is_from_group = self.branches.is_passing_cancel and isinstance(error, asyncio.CancelledError)
         if is_from_group or has_cancelled(error):
             self.has_seen_cancel = True
@@ -79,8 +88,16 @@ class LenientBranch(Branch):
 @final
 class LenientBranches(Branches):
     branch_type = LenientBranch
-    is_cancelled = False  # the run's cancellation has begun
+    is_cancelled = False  # the run has begun to raise `Cancelled` in its branches
     is_passing_cancel = False  # true while child branches are propagating `Cancelled` to their parents
 
     def current(self) -> LenientBranch:
         return cast(LenientBranch, super().current())
+
+
+def _calling_branch() -> LenientBranch | None:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # the caller is in a thread without an event loop
+        return None
+    return task if isinstance(task, LenientBranch) else None

@@ -1,7 +1,15 @@
-"""Analyses lines of code from their bytecode, because the source file may be missing or may have changed."""
+"""Answers three questions about a line of a workflow's code.
+
+    Line.is_in_handler    Is a call on this line cleanup, which a cancelled run may still do?
+    Line.precedes_work    Does interrupting this line skip further steps, which deserves a warning?
+    line_digest           Is this the line of a recorded sleep, even if new code has moved it?
+
+The answers come from the bytecode, because the source file may be missing or may have changed.
+"""
 
 import dis
 from collections import defaultdict
+from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType
@@ -27,11 +35,16 @@ class Line(NamedTuple):
     @property
     def precedes_work(self) -> bool:
         """Whether an `await`, a step or a child follows in the line's innermost handler, or else in its function."""
-        instructions = _instructions(self.code)
+        by_line = _instructions_by_line(self.code)
+        later_lines = [number for number in self._innermost_block() if number > self.number]
+        return any(_is_work(instruction) for number in later_lines for instruction in by_line[number])
+
+    def _innermost_block(self) -> frozenset[int]:
+        """Return the line numbers of the smallest handler around this line, or else those of the whole function."""
         enclosing = [lines for lines in _handlers(self.code) if self.number in lines]
-        block = min(enclosing, key=len) if enclosing else frozenset(instructions)
-        later_lines = [number for number in block if number > self.number]
-        return any(_is_work(instruction) for number in later_lines for instruction in instructions[number])
+        if enclosing:
+            return min(enclosing, key=len)
+        return frozenset(_instructions_by_line(self.code).keys())
 
 
 def _is_work(instruction: dis.Instruction) -> bool:
@@ -43,7 +56,7 @@ def _is_work(instruction: dis.Instruction) -> bool:
 def line_digest(line: Line) -> int:
     """Return a digest of a line's names, constants and operators. The instructions differ between Python versions."""
     words: set[str] = set()
-    for instruction in _instructions(line.code).get(line.number, ()):
+    for instruction in _instructions_by_line(line.code).get(line.number, ()):
         if instruction.opname == "KW_NAMES":  # the keywords of a call, which newer versions load as a constant
             words.update(line.code.co_consts[instruction.arg or 0])
         elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":
@@ -56,7 +69,7 @@ def line_digest(line: Line) -> int:
 
 
 @_cached
-def _instructions(code: CodeType) -> dict[int, list[dis.Instruction]]:
+def _instructions_by_line(code: CodeType) -> dict[int, list[dis.Instruction]]:
     by_line = defaultdict(list)
     for instruction in dis.get_instructions(code):
         by_line[_line_number(instruction)].append(instruction)
@@ -71,7 +84,19 @@ def _line_number(instruction: dis.Instruction) -> int:
 
 @_cached
 def _handlers(code: CodeType) -> list[frozenset[int]]:
-    """Return the lines of each `except` and `finally` block.
+    """Return the line numbers of the calls in each `except` and `finally` block."""
+    instructions = list(dis.get_instructions(code))
+    table = _ExceptionTable(code, _handler_starts(instructions))
+    lines_by_handler: dict[int, set[int]] = {handler: set() for handler in table.handler_exits}
+    for instruction in instructions:
+        if instruction.opname in _CALLS:
+            for handler in table.enclosing_handlers(instruction.offset):
+                lines_by_handler[handler].add(_line_number(instruction))
+    return [frozenset(lines) for lines in lines_by_handler.values()]
+
+
+class _ExceptionTable:
+    """Finds the handlers around an instruction. All integers are offsets, and a handler is known by that of its exit.
 
     Bytecode has no blocks, only a table that says where an exception in each instruction jumps to:
 
@@ -83,24 +108,25 @@ def _handlers(code: CodeType) -> list[frozenset[int]]:
     So a call is in a handler if its exception comes to the handler's exit without passing the handler's start.
     A `finally` block is compiled several times, and one of the copies is such a handler.
     """
-    instructions = list(dis.get_instructions(code))
-    table = cast(Any, dis.Bytecode(code)).exception_entries
-    jumps = {offset: row.target for row in table for offset in range(row.start, row.end)}
-    exit_by_start = {start: jumps[start] for start in _handler_starts(instructions)}
-    lines_by_exit: dict[int, set[int]] = {offset: set() for offset in exit_by_start.values()}
 
-    # Follow an exception outwards from each call, through all blocks that enclose the call.
-    for instruction in instructions:
-        if instruction.opname not in _CALLS:
-            continue
-        target = jumps.get(instruction.offset)
-        while target is not None:
-            if target in exit_by_start:  # the call is in the `try` block, so skip this handler
-                target = exit_by_start[target]
-            elif target in lines_by_exit:
-                lines_by_exit[target].add(_line_number(instruction))
-            target = jumps.get(target)
-    return [frozenset(lines) for lines in lines_by_exit.values()]
+    def __init__(self, code: CodeType, handler_starts: list[int]) -> None:
+        rows = cast(Any, dis.Bytecode(code)).exception_entries
+        self._exception_target: dict[int, int] = {
+            offset: row.target for row in rows for offset in range(row.start, row.end)
+        }
+        self._exit_by_start = {start: self._exception_target[start] for start in handler_starts}
+        self.handler_exits = list(self._exit_by_start.values())
+
+    def enclosing_handlers(self, offset: int) -> Iterator[int]:
+        """Follow an exception outwards from an instruction, and yield each handler that contains the instruction."""
+        while offset in self._exception_target:
+            target = self._exception_target[offset]
+            if target in self._exit_by_start:  # the instruction is in the `try` block, so skip this handler
+                offset = self._exit_by_start[target]
+                continue
+            if target in self.handler_exits:
+                yield target
+            offset = target
 
 
 def _handler_starts(instructions: list[dis.Instruction]) -> list[int]:

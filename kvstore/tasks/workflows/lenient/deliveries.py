@@ -1,92 +1,92 @@
-"""Delivers journal entries to the operations that new code has moved or inserted.
+"""Delivers journal entries to the calls of a *lenient* run, whose code may have changed since the run began.
 
-Moved: a replay looks up a call's record by the call's branch, which is its asyncio task. If new code turns
-`await a(); await b()` into `gather(a(), b())`, both calls are in new branches and find no record. When the turn of an
-unclaimed record comes, a waiting call with the same identity (kind, name and arguments) therefore *adopts* it.
+A waiting call has a *request* for its next entry. Entries are delivered in the order of their *rank*, which is normally
+their number. But a call that new code has added to the run's past is *backdated*, and its entries go earlier:
 
-Inserted: the entries of a call that new code has added to the past are *backdated*. They are written at the end of the
-journal, but are delivered just before the entry to which they are backdated.
+    entry                             rank
+    1  STEP reserve                   1
+    2  STEP ship                      2
+    3  STEP audit, backdated to 2     1.5
+
+A call that new code has moved to another asyncio task does not find its old entries by itself. It *adopts* them when
+they are next in the order. *Events* are the entries that the cluster writes: signals, and the ends of children.
 """
 
-from collections import defaultdict
 from math import inf
 from typing import Final, final
 
-from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import Deliveries, EntryRequest, discard
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.deliveries import Deliveries
+from kvstore.tasks.workflows.entries import is_event
+from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.journal import Journal, signal_slot
+from kvstore.tasks.workflows.lenient.adoption import Adoption
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
-from kvstore.tasks.workflows.lenient.operations import backdating_of, operation_of
+from kvstore.tasks.workflows.lenient.operations import operation_of
+from kvstore.tasks.workflows.lenient.records import backdating_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.replay import identity_of
 
 BACKDATED_LEAD: Final = 0.5  # an entry that is backdated to N has the rank N - 0.5, and so precedes entry N
 
 
 @final
 class LenientDeliveries(Deliveries):
-    """The deliveries of a *lenient* run, whose workflow is not strict and so may have changed since the run began."""
-
     _replay: LenientReplay
 
     def __init__(self, journal: Journal, replay: LenientReplay, branches: LenientBranches) -> None:
         super().__init__(journal, replay)
         self._branches = branches
-        self.compensations: set[EntryRequest] = set()  # a cancellation spreads only after these have ended
-        self._without_entry: dict[str, dict[EntryRequest, None]] = defaultdict(dict)  # by identity
+        self.adoption = Adoption(journal, replay, branches)
+        self.compensations: set[EntryRequest] = set()  # the requests with which a cancelled run is undoing its work
 
     def add(self, request: EntryRequest) -> None:
-        operation = operation_of(request)
-        self._replay.just_cancelled.pop(operation, None)
-        if not operation.has_entry and self._replay.unclaimed:
-            self._without_entry[operation.identity][request] = None
-        may_compensate = operation.is_handling_error or not request.is_wait
-        if self._branches.is_cancelled and may_compensate:
+        self._replay.races.note_waiting(operation_of(request))
+        self.adoption.add(request)
+        if self._branches.is_cancelled and _may_undo_work(request):
             self.compensations.add(request)
         super().add(request)
 
     def remove(self, request: EntryRequest) -> None:
-        if request.cancelled():
-            self._replay.just_cancelled[operation_of(request)] = None
+        if request.cancelled():  # the call has lost a race, which it may have won under the old code
+            self._replay.races.note_cancelled(operation_of(request))
         self.compensations.discard(request)
-        discard(self._without_entry, request.operation.identity, request)
+        self.adoption.remove(request)
         super().remove(request)
-
-    @property
-    def has_requests_without_entry(self) -> bool:
-        return bool(self._without_entry)
-
-    def adoption_candidates(self) -> list[EntryRequest]:
-        """Return the requests that might still adopt a record."""
-        return [request for requests in self._without_entry.values() for request in requests if _is_unstarted(request)]
 
     def _rank(self, entry: JournalEntry) -> float:
         backdated_to = backdating_of(entry)
         return backdated_to - BACKDATED_LEAD if backdated_to else entry.number
 
-    @property
-    def adoption_limit(self) -> float:
-        """The number of the entry after which no record may be adopted yet, or infinity.
+    def adopt_until_next_rank(self, events_blocked_from: float) -> float:
+        """Let moved calls adopt what precedes the next delivery. Returns that delivery's rank, or infinity for none.
 
-        An operation that the cancellation has kept from starting must not take a record of the compensation.
+        events_blocked_from: the entry number from which events are held back.
         """
-        if self._branches.is_cancelled:
-            return inf
-        return self._journal.cancelling_at or inf
-
-    def select_next(self, events_blocked_from: float) -> float:
-        """Let waiting operations adopt the records whose turn has come. Then return the rank of the next entry."""
         while True:
-            rank = super().select_next(events_blocked_from)
-            if not self._without_entry:
+            delivery = self.select_next(events_blocked_from)
+            rank = inf if delivery is None else delivery.rank
+            if not self.adoption.has_requests:
                 return rank
-            has_adopted = self._adopt_equal(min(rank, self.adoption_limit))
-            if not has_adopted:
+            match = self.adoption.first_match(up_to=rank)
+            if match is None:
                 return rank
+            self.adopt(match.request, match.record.key)
+
+    def adopt(self, request: EntryRequest, key: str) -> None:
+        """Give a waiting call the entries that the journal has under this key."""
+        operation = operation_of(request)
+        self.remove(request)  # requests are indexed by their key, which is about to change
+        self._replay.change_key(operation, key)
+        operation.backdated_to = 0  # the call is not new after all
+        self.add(request)
+
+    def release_blocked_events(self) -> None:
+        """Make the events deliverable again that `events_blocked_from` has held back."""
+        for slot in list(self._journal.undelivered):
+            self.offer(slot)
 
     def deliver_event_early(self, events_blocked_from: float) -> bool:
-        """Deliver a signal or a child's end to a backdated operation, ahead of its turn. Returns whether it did."""
+        """Deliver the oldest event for which a backdated call waits, whatever its rank. Returns whether it did."""
         events: dict[EntryRequest, JournalEntry] = {}
         for request in self.requests:
             event = self._next_event(request)
@@ -96,77 +96,24 @@ class LenientDeliveries(Deliveries):
             return False
 
         receiver = min(events, key=lambda request: events[request].number)
-        self._replay.early_event = events[receiver]
+        self._replay.position.expect_early(events[receiver])
         self._deliver_from(_event_slot(receiver), receiver)
         return True
 
     def _next_event(self, request: EntryRequest) -> JournalEntry | None:
-        """Return the signal or the end of a child that is there for a backdated operation."""
+        """Return the event that has arrived for the request, if its call is backdated."""
         entries = self._journal.undelivered.get(_event_slot(request))
-        if not entries or not self._replay.is_backdated_here(operation_of(request)):
+        if not entries or not self._replay.position.is_backdated_here(operation_of(request)):
             return None
         entry = entries[0]
-        if is_record(entry) or not request.accepts(entry):
-            return None
-        return entry
-
-    def adopt(self, request: EntryRequest, key: str) -> None:
-        """Let a waiting operation claim a record that another call has made."""
-        self.remove(request)
-        self._replay.claim(request.operation, key)
-        operation_of(request).backdated_to = 0  # it has a record, so it is not inserted after all
-        self.add(request)
-
-    def _adopt_equal(self, before: float) -> bool:
-        """Let an operation with the same identity adopt a record up to the number `before`. Return whether one did."""
-        last_record_number = self._replay.last_record
-        has_skipped = False  # whether a record from `last_record_number` on has found no adopter
-        for key, record in self._replay.unclaimed.items():
-            if record.number > before:
-                break
-            is_next = record.number > last_record_number and not has_skipped
-            request = self._choose_adopter(record, is_next=is_next)
-            if request is not None:
-                self.adopt(request, key)
-                return True
-            if record.number >= last_record_number:
-                has_skipped = True
-        return False
-
-    def _choose_adopter(self, record: JournalEntry, *, is_next: bool) -> EntryRequest | None:
-        """Return the request that adopts the record, preferably a request from the record's own branch.
-
-        All sleeps of asyncio share one identity, and so do all its timeouts. So an exact match also needs the same
-        duration. A timer that only has the same line, like `asyncio.sleep(random())`, is a weaker match. It adopts only
-        the very next record, and never the record of another branch that is still running.
-
-        is_next: no other unclaimed record lies between the replay and this record.
-        """
-        exact_matches = []
-        line_matches = []
-        for request in filter(_is_unstarted, self._without_entry.get(identity_of(record), ())):
-            operation = operation_of(request)
-            has_same_duration = operation.is_unnamed_sleep and operation.wait_ms == record.wait_ms
-            is_exact = operation.kind != "timer" or has_same_duration
-            if is_exact and not operation.is_earlier_round_of(record):
-                exact_matches.append(request)
-            elif is_next and operation.has_line_of(record):
-                line_matches.append(request)
-
-        for request in (*exact_matches, *line_matches):
-            if request.operation.branch.id == record.branch:
-                return request
-        if exact_matches:
-            return exact_matches[0]
-        if line_matches and record.branch not in self._branches.live_ids:
-            return line_matches[0]
-        return None
+        return entry if is_event(entry) and request.accepts(entry) else None
 
 
 def _event_slot(request: EntryRequest) -> str:
-    """Return the slot of the request's signal, or else its own slot, in which the end of a child arrives."""
-    return request.slots[-1]
+    """Return the name of the journal's queue in which the request's signal, or the end of its child, arrives."""
+    return signal_slot(request.signal) if request.signal else operation_of(request).key
 
 
-def _is_unstarted(request: EntryRequest) -> bool:
-    return request.task is None and not request.done()
+def _may_undo_work(request: EntryRequest) -> bool:
+    """Whether the call may be compensation. Any step may be, but a wait only inside an exception handler."""
+    return not request.is_wait or operation_of(request).is_handling_error

@@ -1,4 +1,7 @@
-"""Dry runs, which replay a journal without any effect, to see whether the function still claims its records.
+"""Dry runs, which replay a workflow's journal without any effect, to see whether changed code still fits it.
+
+An *operation* is a call of a step, a child, a sleep or a wait, and its *identity* is a digest of its kind, name and
+arguments. In a replay, it *claims* its *record*: the first entry that an earlier attempt wrote for it.
 
 An operation without a record gets an entry that exists only in memory. The result of such a step is unknown, so the dry
 run ends undecided when the function uses it. A second dry run then guesses that the step is a recorded one under a new
@@ -55,14 +58,17 @@ class Guesses:
     """Guesses that each step or child without a record replaces the next unclaimed record, and gives it that record."""
 
     def __init__(self, replay: LenientReplay) -> None:
-        self.verdicts: dict[str, Failure] = {}  # by the identity of the record: the verdict if the guess is right
-        self.is_refuted = False  # the function has called a step that a guess took for replaced
+        self._verdicts: dict[str, Failure] = {}  # by the replaced record's identity: the failure if the guess is right
+        self.is_refuted = False  # a guess was wrong: in the example, the function calls `charge` after `bill`
         self._replay = replay
-        replay.guess_key = self._guess
 
-    def _guess(self, operation: LenientOperation) -> str | None:
+    @property
+    def first_verdict(self) -> Failure | None:
+        return next(iter(self._verdicts.values()), None)
+
+    def guess_key(self, operation: LenientOperation) -> str | None:
         """Return the key of the record that the operation may replace, or None. Notes the guess, or its refutation."""
-        if operation.identity in self.verdicts:
+        if operation.identity in self._verdicts:
             self.is_refuted = True
         if self.is_refuted or not self._is_new_effect(operation):
             return None
@@ -73,18 +79,22 @@ class Guesses:
         recorded_kind = "child" if record.kind == Kind.CHILD else "step"
         if recorded_kind != operation.kind:
             return None
-        self.verdicts[identity_of(record)] = astray(operation, record)
+        self._verdicts[identity_of(record)] = astray(operation, record)
         return record.key
 
     def _is_new_effect(self, operation: LenientOperation) -> bool:
-        if not operation.has_effect or self._replay.was_in_progress(operation):
+        """Whether this is a step or a child that no earlier attempt has begun or recorded."""
+        if not operation.has_effect or self._replay.unrecorded.was_in_progress(operation):
             return False
-        return not any(key.startswith(operation.identity) for key in self._replay.unclaimed_effects)
+        keys = self._replay.unclaimed_effects.records.keys()  # a key has the form IDENTITY.SUFFIX
+        return not any(key.startswith(operation.identity) for key in keys)
 
     def _next_record(self, operation: LenientOperation) -> JournalEntry | None:
         """Return the next unclaimed record of a step or a child, preferably from the operation's branch."""
-        records = self._replay.unclaimed_effects.values()
-        ahead = [record for record in records if record.number > self._replay.last_record and not record.is_inserted]
+        records = self._replay.unclaimed_effects.records.values()
+        last_replayed = self._replay.position.last_record
+        # An *inserted* record comes from another change of the code, which this worker may not have yet.
+        ahead = [record for record in records if record.number > last_replayed and not record.is_inserted]
         for record in ahead:
             if record.branch == operation.branch.id:
                 return record
@@ -96,7 +106,7 @@ class Finding(NamedTuple):
 
     failure: Failure | None  # why a real attempt would stop
     is_complete: bool  # the dry run has come to the end of the journal
-    added: set[str]  # the identities of the steps and children without a record that came before unclaimed records
+    added: set[str]  # the identities of the new steps and children that may replace a record, like `bill`
     unused: Sequence[JournalEntry] = ()  # the unclaimed records of steps and children
 
 
@@ -111,21 +121,26 @@ async def evaluate_code(start: Callable[[], Awaitable[DryRun]]) -> Finding:
     """Do a dry run, and a second one with guesses if that is undecided. `start` returns a new run on a `DryStore`."""
     run = await start()
     finding = await run.play()
-    if run.replay.reversed_race is not None:
-        # The new code changes the winner of a past race, which no guess about the added steps can refute.
-        return finding
-    if finding.is_complete or not finding.added:
-        return finding
-    if finding.failure is not None and finding.failure.is_released:  # an unknown patch, which needs newer code
+    if not _needs_guesses(finding, run.replay):
         return finding
 
     run = await start()
     # A guess gives a step the result of another one, which must not lead to real I/O.
     run.journal.store.allows_io = False
     guesses = Guesses(run.replay)
+    run.replay.guess_key = guesses.guess_key
     await run.play()
-    if guesses.is_refuted:
+    if guesses.is_refuted:  # the function still makes the recorded call, so the new step does not replace it
         return finding._replace(failure=None)
-    if guesses.verdicts and run.replay.is_past_all_records:  # the rest of the journal fits the guesses
-        return finding._replace(failure=next(iter(guesses.verdicts.values())))
+    if guesses.first_verdict is not None and run.replay.is_past_all_records:  # the rest of the journal fits
+        return finding._replace(failure=guesses.first_verdict)
     return finding
+
+
+def _needs_guesses(finding: Finding, replay: LenientReplay) -> bool:
+    """Whether a dry run has stopped early after new steps, and a guess about them could change its finding."""
+    if finding.is_complete or not finding.added:
+        return False
+    changes_winner_of_race = replay.races.suspected_reversal is not None
+    is_left_to_newer_worker = finding.failure is not None and finding.failure.is_released
+    return not changes_winner_of_race and not is_left_to_newer_worker

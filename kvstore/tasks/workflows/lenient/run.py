@@ -27,19 +27,24 @@ from typing import Any, Final, cast, final
 from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
-from kvstore.tasks.workflows.branches import Branch, is_handling_error
-from kvstore.tasks.workflows.deliveries import ALL_EVENTS, EntryRequest
+from kvstore.tasks.workflows.branches import Branch
+from kvstore.tasks.workflows.context import is_handling_error
+from kvstore.tasks.workflows.deliveries import FIRST_EVENT
 from kvstore.tasks.workflows.entries import EFFECTS, PATCH_APPLIED, PATCH_SKIPPED, Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
+from kvstore.tasks.workflows.lenient.admission import Admission
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
-from kvstore.tasks.workflows.lenient.cancellation import Cancellation
+from kvstore.tasks.workflows.lenient.cancellation import Cancellation, Phase
 from kvstore.tasks.workflows.lenient.deliveries import BACKDATED_LEAD, LenientDeliveries
 from kvstore.tasks.workflows.lenient.dry import Finding, Unknown, evaluate_code
-from kvstore.tasks.workflows.lenient.insertions import Insertions, Probe
+from kvstore.tasks.workflows.lenient.forecast import Forecast, Probe
+from kvstore.tasks.workflows.lenient.insertions import Insertions
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.sleeps import adopt_changed_sleep
 from kvstore.tasks.workflows.lenient.stamps import Stamps
+from kvstore.tasks.workflows.lenient.unwinding import Unwinding
 from kvstore.tasks.workflows.lenient.verdicts import verdict_on
 from kvstore.tasks.workflows.replay import Operation, describe, went_astray
 from kvstore.tasks.workflows.run import POLL_SECONDS, Run, Starter, Verdict
@@ -57,6 +62,9 @@ class LenientRun(Run):
     deliveries: LenientDeliveries
     root: LenientBranch
     _cancellation: Cancellation
+    _admission: Admission
+    _unwinding: Unwinding
+    _forecast: Forecast
     _insertions: Insertions
     _stamps: Stamps
     _is_probe: bool
@@ -67,21 +75,25 @@ class LenientRun(Run):
         """Create the parts of this mode. The constructor of `Run` calls this."""
         journal = self.journal
         self.replay = LenientReplay(journal)
-        self.deliveries = LenientDeliveries(journal, self.replay, cast(LenientBranches, self.loop.branches))
-        self._cancellation = Cancellation(journal, self.replay, self.loop, self.deliveries, self.causes, self.stop)
-        self._insertions = Insertions(journal, self.replay, self.deliveries)
+        branches = cast(LenientBranches, self.loop.branches)
+        self.deliveries = LenientDeliveries(journal, self.replay, branches)
+        self._cancellation = Cancellation(journal, self.replay, branches, self.deliveries, self.causes)
+        self._admission = Admission(self._cancellation, self.stop)
+        self._unwinding = Unwinding(self._cancellation, self.loop)
+        self._forecast = Forecast(journal, self.replay, self.deliveries)
+        self._insertions = Insertions(journal, self.replay, self.deliveries, self._forecast)
         self._stamps = Stamps(journal, self.replay, self.deliveries)
         self._is_probe = False
 
     def _expect_more(self) -> None:
-        self._insertions.probe = None  # the last probe has not seen the new records
+        self._forecast.probe = None  # the last probe has not seen the new records
         self._stamps.read()
         super()._expect_more()
 
     def release(self) -> None:
         super().release()
         if not hasattr(self, "journal"):  # `Run.release` deletes the journal only if nothing is running any more
-            del self._cancellation, self._insertions, self._stamps
+            del self._cancellation, self._admission, self._unwinding, self._forecast, self._insertions, self._stamps
 
     # Operations
 
@@ -107,7 +119,7 @@ class LenientRun(Run):
             # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
             operation.line_digest = operation.site.code_digest
             operation.is_handling_error = is_handling_error()
-            self._cancellation.admit_unless_repeated(operation)
+            self._admission.check_repetition(operation)
 
     async def patched(self, name: str, *, retired: bool) -> bool:
         """Return the recorded answer. Without one, record False if the run has passed this point, and else True."""
@@ -117,7 +129,7 @@ class LenientRun(Run):
         is_past = self._is_added_to_past(operation)
 
         def fields() -> dict[str, Any]:
-            if is_past or self.replay.is_behind(operation.branch):
+            if is_past or self.replay.has_record_ahead_of(operation.branch):
                 return {"data": PATCH_SKIPPED}
             return {"data": PATCH_APPLIED}
 
@@ -126,9 +138,9 @@ class LenientRun(Run):
 
     def _is_added_to_past(self, operation: LenientOperation) -> bool:
         """Whether the stamps prove that new code has added this call to a part of the run that is over."""
-        if not self.is_repeatable or operation not in self.replay.in_progress:
+        if not self.is_repeatable or operation not in self.replay.unrecorded.in_progress:
             return False
-        return self._stamps.is_new(operation) and not self.replay.may_adopt(operation)
+        return self._stamps.is_new(operation) and not self.deliveries.adoption.has_match_ahead(operation)
 
     def _must_yield_first(self, operation: Operation) -> bool:
         return super()._must_yield_first(operation) or self.is_cancelled
@@ -141,22 +153,22 @@ class LenientRun(Run):
             if error is not None:
                 operation.handled_error = repr(error)  # for the error message, if the replay diverges
 
-        self._cancellation.admit(operation)
+        self._admission.check(operation)
         if self._is_added_to_past(operation):
-            self.replay.backdate(operation)
+            self.replay.position.backdate(operation)
         starts_at_once = not request.due_ms and not request.is_wait
         if operation.has_effect and starts_at_once:
             self.replay.note_call(operation)
 
     def _interrupt(self, request: EntryRequest) -> None:
-        self.replay.just_cancelled[operation_of(request)] = None
+        self.replay.races.note_cancelled(operation_of(request))
         super()._interrupt(request)
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         super()._branch_raises(branch, error)
         if self.is_closed:
             return None
-        return self._cancellation.delay_end(cast(LenientBranch, branch), error)
+        return self._unwinding.delay_end(cast(LenientBranch, branch), error)
 
     # The attempt
 
@@ -170,7 +182,7 @@ class LenientRun(Run):
             self._log_unused_records(is_finished=suspension is None)
 
         if suspension is None:
-            self.closing_note = self._cancellation.report_skipped(self._cancellation.refused)
+            self.closing_note = self._cancellation.report_skipped(self._admission.refused)
         elif self._is_handing_over:
             suspension.seen = self._stamps.seen_at_hand_over()
         return suspension
@@ -181,13 +193,13 @@ class LenientRun(Run):
         # During a deploy, the older code does not come to the steps that the newer code has inserted.
         unused = {
             describe(record)
-            for record in self.replay.unclaimed_effects.values()
+            for record in self.replay.unclaimed_effects.records.values()
             if is_finished or not record.is_inserted
         }
         if not unused:
             return
 
-        recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.loaded_until]
+        recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.past.loaded_until]
         added = {describe(entry) for entry in recent if entry.kind in EFFECTS} - unused
         fields = {
             "task": journal.store.id,
@@ -208,7 +220,7 @@ class LenientRun(Run):
         """Whether the replay will claim no further records. It still may after a pending step or an added wait."""
         if self.is_finished or self.replay.is_past_all_records:
             return True
-        if self._actions.ready_steps:
+        if self._actions.steps.ready:
             return False
         return not any(_is_added(operation_of(request)) for request in self.deliveries.requests)
 
@@ -231,9 +243,9 @@ class LenientRun(Run):
         """Whether an unchecked replay is about to have an effect."""
         if not self.replay.is_verdict_due or self.journal.store.is_dry:
             return False
-        if self._actions.ready_steps or self._actions.ready_writes:
+        if self._actions.steps.ready or self._actions.writes.ready:
             return True
-        return self._cancellation.is_requested
+        return self._cancellation.is_pending
 
     async def _deliver_next(self) -> bool:
         """Make one move: spread the cancellation, examine changed code, or deliver an entry.
@@ -242,12 +254,12 @@ class LenientRun(Run):
         """
         cancellation = self._cancellation
         self.replay.note_blocked()
-        if cancellation.spread():
+        if not self.deliveries.compensations and self._unwinding.advance():
             return True
 
         # Once the function has ended, its remaining branches must not consume signals.
-        events_blocked_from = ALL_EVENTS if self.root.done() else cancellation.events_blocked_from
-        rank = self.deliveries.select_next(events_blocked_from)
+        events_blocked_from = FIRST_EVENT if self.root.done() else cancellation.events_blocked_from
+        rank = self.deliveries.adopt_until_next_rank(events_blocked_from)
         if self.replay.unclaimed and await self._probe_or_adopt_sleep(rank):
             return True
         if self._pause_for_insertions(rank):
@@ -270,14 +282,14 @@ class LenientRun(Run):
 
     def _is_cancelled_before(self, rank: float) -> bool:
         """Whether the turn of the CANCELLING entry has come."""
-        cancelling_number = self.journal.cancelling_at  # the entry's number, or 0 if there is none
+        cancelling_number = self.journal.index.cancelling_at  # the entry's number, or 0 if there is none
         if not cancelling_number or cancelling_number >= rank:
             return False
-        return not self.is_finished and self._cancellation.may_begin
+        return not self.is_finished and self._cancellation.is_drained
 
     def _is_after_cursor(self, rank: float) -> bool:
         """Whether an entry comes after the last delivered entry, and after what is backdated to that point."""
-        rank_if_backdated_here = self.replay.cursor + 1 - BACKDATED_LEAD
+        rank_if_backdated_here = self.replay.position.cursor + 1 - BACKDATED_LEAD
         return rank > rank_if_backdated_here
 
     async def _probe_or_adopt_sleep(self, rank: float) -> bool:
@@ -285,40 +297,39 @@ class LenientRun(Run):
 
         Returns whether it has done either, so that the next entry must be chosen again.
         """
-        insertions = self._insertions
+        forecast = self._forecast
         if self._is_probe or not self._is_after_cursor(rank):
             return False
-        if not insertions.would_skip_record(min(rank, self.deliveries.adoption_limit)):
+        if not self._insertions.would_skip_record(min(rank, self.deliveries.adoption.limit)):
             return False
 
-        if insertions.probe is None or insertions.is_outdated(insertions.probe):
-            insertions.probe = await self._probe()
+        if forecast.probe is None or forecast.is_outdated(forecast.probe):
+            forecast.probe = await self._probe()
             return True
-        return adopt_changed_sleep(self.replay, self.deliveries, insertions.probe)
+        return adopt_changed_sleep(self.journal, self.replay, self.deliveries, forecast.probe)
 
     def _pause_for_insertions(self, rank: float) -> bool:
         """Backdate the operations that keep the function from a record. Returns whether the next entry must wait."""
         if not self._is_after_cursor(rank):
             return False
         insertions = self._insertions
-        before = min(rank, self.deliveries.adoption_limit)
+        before = min(rank, self.deliveries.adoption.limit)
         # Once the function has ended, its remaining branches get no signals, so a pause for their waits would never
         # end.
-        stuck_at = None
-        if not self.root.done() and insertions.would_skip_record(before):
-            stuck_at = insertions.stuck_at(before)
-        return insertions.update_pause(stuck_at)
+        missed = None if self.root.done() else insertions.find_missed_record(before)
+        insertions.update_pause(missed)
+        return insertions.is_paused
 
     def _start_actions(self) -> None:
         """Start the ready steps and writes. If a cancellation is due, begin it instead, once nothing is running."""
         actions = self._actions
         cancellation = self._cancellation
-        if not actions.running_steps and cancellation.may_begin:
-            if not actions.running_writes:
+        if not actions.steps.running and cancellation.is_drained:
+            if not actions.writes.running:
                 self._refuse_cancellation_in_past()
-                note = cancellation.begin()
-                actions.start(partial(self.cancel_children, note), actions.running_steps, copy_context())
-        elif not cancellation.is_beginning:
+                note = cancellation.begin_cancelling_children()
+                actions.start(partial(self.cancel_children, note), actions.steps, copy_context())
+        elif cancellation.phase is not Phase.CANCELLING_CHILDREN:
             actions.start_ready(self._may_start)
 
     def _refuse_cancellation_in_past(self) -> None:
@@ -328,13 +339,13 @@ class LenientRun(Run):
         """
         if self._is_probe or self.root.done():
             return
-        record = self._insertions.ended_after_added_wait()
+        record = self._forecast.find_completed_call_after_added_wait()
         if record is not None:
             past = f"entry {record.number} of the journal, {describe(record)}"
             raise RunStopped(went_astray(line="", difference=f"it is cancelled at a wait that was added before {past}"))
 
     def _may_start(self, request: EntryRequest) -> bool:
-        is_stopped = request.is_effect and self._cancellation.is_requested
+        is_stopped = request.is_effect and self._cancellation.is_pending
         if is_stopped and not self._cancellation.must_wait_for(request):
             return False
         return super()._may_start(request) and self._insertions.may_start(request)
@@ -386,35 +397,35 @@ class LenientRun(Run):
         copy = TaskJournalResponse(
             entries=[entry for entry in journal.entries if entry.number <= last_real],
             serial=journal.serial,
-            now_ms=journal.now_ms,
+            now_ms=journal.clock.now_ms(),
             offset_ms=journal.offset_ms,
-            seen=journal.suspended_at,
+            seen=journal.past.suspended_at,
         )
-        run: LenientRun = await self.function.dry_run(self._attempt, copy, journal.loaded_until)
+        run: LenientRun = await self.function.dry_run(self._attempt, copy, journal.past.loaded_until)
         run.journal.store.allows_io = store.allows_io
-        run._insertions.probe = self._insertions.probe
+        run._forecast.probe = self._forecast.probe
         return run
 
     async def _probe(self) -> Probe:
         """Find out which records the code still claims once its added operations have ended."""
         run = await self._dry_run()
         run._is_probe = True
-        if not run.journal.cancelling_at:
-            run.journal.cancel_requests.clear()  # a pending cancellation would end the probe early
-        run._insertions.probe = Probe()  # the probe itself assumes that every record will be claimed
+        if not run.journal.index.cancelling_at:
+            run.journal.index.cancel_requests.clear()  # a pending cancellation would end the probe early
+        run._forecast.probe = Probe()  # the probe itself assumes that every record will be claimed
         finding = await run.play()
-        certain_until = inf if finding.is_complete else run.replay.cursor
+        certain_until = inf if finding.is_complete else run.replay.position.cursor
         return Probe(frozenset(run.replay.unclaimed), certain_until, self.journal.last_number)
 
     async def _look_ahead(self) -> Failure | None:
         """Try the added steps in a dry run. Return the failure if they replace records, or else None."""
-        added = self.replay.added_identities
+        added = self.replay.additions.identities
         at_worst = verdict_on(self.replay, is_complete=True)
         finding = await evaluate_code(self._dry_run)
         if not added <= finding.added:  # the dry run has not made the same calls, so it proves nothing
             return at_worst
         if finding.is_complete:
-            self.replay.harmless_identities |= finding.added
+            self.replay.additions.harmless_identities |= finding.added
         return finding.failure
 
     async def play(self) -> Finding:
@@ -427,11 +438,11 @@ class LenientRun(Run):
                 error = self.root.exception()
             # An `Unknown` result normally stops the dry run when it is used. But code that checks its type directly, as
             # C functions do, raises TypeError instead.
-            may_have_used_unknown = isinstance(error, TypeError) and replay.added_identities
+            may_have_used_unknown = isinstance(error, TypeError) and replay.additions.identities
             is_complete = self._has_claimed_all and not may_have_used_unknown
         except RunStopped as stopped:
             if stopped.failure is not UNDECIDED:
-                return Finding(stopped.failure, is_complete=True, added=replay.added_identities)
+                return Finding(stopped.failure, is_complete=True, added=replay.additions.identities)
             is_complete = False
         finally:
             await self.close()
@@ -439,8 +450,8 @@ class LenientRun(Run):
         verdict = verdict_on(replay, is_complete=is_complete)
         if verdict is None and is_complete:
             verdict = self._verdict_on_error(error)
-        unused = [record for record in replay.unclaimed_effects.values() if not record.is_inserted]
-        return Finding(verdict, is_complete, replay.added_identities, unused)
+        unused = [record for record in replay.unclaimed_effects.records.values() if not record.is_inserted]
+        return Finding(verdict, is_complete, replay.additions.identities, unused)
 
     def _verdict_on_error(self, error: BaseException | None) -> Failure | None:
         """Return a failure if the function has raised while records still lie ahead."""
@@ -464,10 +475,10 @@ class LenientRun(Run):
                 raise RunStopped(UNDECIDED)
 
             self._start_actions()
-            if actions.running_steps or actions.running_writes:
+            if actions.steps.running or actions.writes.running:
                 await self._changed.wait()
-            elif actions.due_ms:
-                actions.advance_to(actions.due_ms)
+            elif actions.next_due_ms():
+                actions.advance_to(actions.next_due_ms())
             elif not self._may_wake_without_entry:
                 self._suspension()  # raises if nothing can wake the run
                 return

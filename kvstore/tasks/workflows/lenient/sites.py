@@ -12,7 +12,7 @@ from kvstore.tasks.workflows.lines import shown_line, user_frames
 class Site(NamedTuple):
     """A place in the user's code, with the calls that have led there."""
 
-    path: int = 0  # a hash of the calls, which is valid only in this process
+    stack_hash: int = 0  # a hash of the calls, which is valid only in this process
     calls: tuple[Line, ...] = ()  # the call stack, with the innermost call first
     is_exiting: bool = False  # one of the calls exits a context manager
 
@@ -55,13 +55,13 @@ class Site(NamedTuple):
 
 def site_of(frames: list[FrameType], outer: Site) -> Site:
     """Return the site of a stack, given from its innermost frame. `outer` is where its asyncio task was started."""
-    path = outer.path
+    stack_hash = outer.stack_hash
     calls = []
     for frame in user_frames(frames):
-        path = hash((path, id(frame.f_code), frame.f_lasti))
+        stack_hash = hash((stack_hash, id(frame.f_code), frame.f_lasti))
         calls.append(Line(frame.f_code, frame.f_lineno))
     if not calls:
         return outer
 
     is_exiting = outer.is_exiting or any(frame.f_code.co_name in ("__aexit__", "__exit__") for frame in frames)
-    return Site(path, (*calls, *outer.calls), is_exiting)
+    return Site(stack_hash, (*calls, *outer.calls), is_exiting)

@@ -18,42 +18,44 @@ from collections.abc import Iterator
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.insertions import Probe
-from kvstore.tasks.workflows.lenient.operations import (
-    LenientOperation,
-    is_from_asyncio_sleep,
-    line_of,
-    names_its_branch,
-    operation_of,
-)
+from kvstore.tasks.workflows.lenient.forecast import Probe
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
+from kvstore.tasks.workflows.lenient.records import is_from_asyncio_sleep, line_of, names_its_branch
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.replay import identity_of
 
 
-def adopt_changed_sleep(replay: LenientReplay, deliveries: LenientDeliveries, probe: Probe) -> bool:
+def adopt_changed_sleep(journal: Journal, replay: LenientReplay, deliveries: LenientDeliveries, probe: Probe) -> bool:
     """Let at most one waiting sleep adopt an orphaned record. Returns whether a sleep has done so."""
-    for request in deliveries.adoption_candidates():
+    for request in deliveries.adoption.candidates():
         sleep = operation_of(request)
         if not sleep.is_unnamed_sleep:
             continue
 
         is_only_branch = all(other.operation.branch is sleep.branch for other in deliveries.requests)
         for orphan in _next_orphans(sleep, replay, probe):
-            if _had_gone_past(sleep, orphan, replay, probe, is_only_branch=is_only_branch):
+            if _had_gone_past(sleep, orphan, journal, replay, probe, is_only_branch=is_only_branch):
                 deliveries.adopt(request, orphan.key)
                 return True
     return False
 
 
 def _had_gone_past(
-    sleep: LenientOperation, orphan: JournalEntry, replay: LenientReplay, probe: Probe, *, is_only_branch: bool
+    sleep: LenientOperation,
+    orphan: JournalEntry,
+    journal: Journal,
+    replay: LenientReplay,
+    probe: Probe,
+    *,
+    is_only_branch: bool,
 ) -> bool:
     """Whether the orphaned sleep had ended, and the run had gone past the point at which the new sleep stands.
 
     is_only_branch: no other branch (asyncio task) is waiting, so every further call of the run comes after the sleep.
     """
-    wake_up = replay.recorded_end(orphan.key)
+    wake_up = journal.recorded_end(orphan.key)
     if wake_up is None:
         return False
 
@@ -72,7 +74,7 @@ def _had_gone_past(
         return False
     if any(probe.is_call_deleted(record) for record in later_in_run if record.kind != Kind.SLEEP):
         return False
-    return replay.was_acted_on(wake_up)
+    return wake_up.number <= journal.past.acted_until
 
 
 def _next_orphans(sleep: LenientOperation, replay: LenientReplay, probe: Probe) -> list[JournalEntry]:
@@ -94,7 +96,7 @@ def _records_ahead(branch_id: int, replay: LenientReplay) -> Iterator[JournalEnt
     """Yield the branch's unclaimed records after the last delivered entry. Old records may belong to any branch."""
     for record in replay.unclaimed.values():
         is_of_other_branch = names_its_branch(record) and record.branch != branch_id
-        if record.number > replay.cursor and not is_of_other_branch:
+        if record.number > replay.position.cursor and not is_of_other_branch:
             yield record
 
 

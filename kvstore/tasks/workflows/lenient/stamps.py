@@ -6,7 +6,7 @@ run had come, and which calls were in progress. If the stamp of `a` does not lis
 
 A suspension is evidence too, because a run is suspended only when none of its steps is in progress.
 
-Progress is measured in the numbers of journal entries. `replay.cursor` is the newest delivered entry, and an
+Progress is measured in the numbers of journal entries. The `cursor` is the newest delivered entry, and an
 operation's `called_after` is the cursor at its call. Evidence from before a failed run was last resumed
 (`rewinds.last_at`) does not count.
 """
@@ -17,7 +17,8 @@ from typing import Final, final
 from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.entries import NOTE, Kind
 from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.lenient.operations import LenientOperation, Stamp, operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
+from kvstore.tasks.workflows.lenient.records import Stamp
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 IN_PROGRESS_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
@@ -37,7 +38,7 @@ class Stamps:
 
     def read(self) -> None:
         """Read the stamps of earlier attempts, and store their evidence in the replay."""
-        for entry in self._journal.newly_loaded:
+        for entry in self._journal.past.newly_loaded:
             if entry.kind == Kind.CANCELLING or entry.key == NOTE:
                 continue
             stamp = Stamp.of(entry)
@@ -45,9 +46,7 @@ class Stamps:
             if stamp is None:
                 self._last_unstamped = entry.number
             elif entry.number > self._journal.rewinds.last_at:
-                self._replay.signalled.update(stamp.signalled)
-                if stamp.settled_until >= self._replay.furthest_stamp.settled_until:
-                    self._replay.furthest_stamp = stamp
+                self._replay.unrecorded.read_stamp(stamp)
 
     def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
         """Return the stamp for an entry of the operation. A full stamp takes waits out of `newly_signalled`.
@@ -55,36 +54,36 @@ class Stamps:
         is_late: the operation ends although it was cancelled, and must not look like the winner of its race.
         """
         replay = self._replay
-        if replay.is_backdated_here(operation):  # it is inserted into the past, and so shows no progress
+        if replay.position.is_backdated_here(operation):  # it is inserted into the past, and so shows no progress
             return Stamp(backdated_to=operation.backdated_to, line_digest=operation.line_digest)
-        if is_late or len(replay.in_progress) > IN_PROGRESS_MAX:
+        if is_late or len(replay.unrecorded.in_progress) > IN_PROGRESS_MAX:
             return Stamp(line_digest=operation.line_digest)
 
-        others = [call.short_hash for call in replay.in_progress if call is not operation]
-        signalled = replay.newly_signalled[:SIGNALLED_MAX]
-        del replay.newly_signalled[:SIGNALLED_MAX]
+        others = [call.short_hash for call in replay.unrecorded.in_progress if call is not operation]
+        signalled = replay.unrecorded.newly_signalled[:SIGNALLED_MAX]
+        del replay.unrecorded.newly_signalled[:SIGNALLED_MAX]
         return Stamp(
             line_digest=operation.line_digest,
-            settled_until=replay.blocked_at + 1,
+            settled_until=replay.position.blocked_at + 1,
             in_progress=others,
             signalled=signalled,
         )
 
     def is_new(self, operation: LenientOperation) -> bool:
         """Whether earlier attempts have certainly passed the current point without this unrecorded operation."""
-        cursor = self._replay.cursor
+        cursor = self._replay.position.cursor
         if cursor < self._last_unstamped or operation.called_after != cursor:
             return False
-        if self._replay.was_in_progress(operation):
+        if self._replay.unrecorded.was_in_progress(operation):
             return False
-        return cursor < self._replay.furthest_stamp.settled_until or self._was_suspended_without(operation)
+        return cursor < self._replay.unrecorded.furthest_stamp.settled_until or self._was_suspended_without(operation)
 
     def _was_suspended_without(self, operation: LenientOperation) -> bool:
         """Whether the run's last suspension would have waited for the operation, had it been called."""
         if not self._is_suspension_evidence:
             return False
-        suspended_at = self._journal.suspended_at
-        cancelled_at = min(self._journal.cancel_requests, default=inf)
+        suspended_at = self._journal.past.suspended_at
+        cancelled_at = min(self._journal.index.cancel_requests, default=inf)
         is_before_resume = suspended_at <= self._journal.rewinds.last_at
         if is_before_resume or suspended_at >= cancelled_at:
             return False
@@ -101,7 +100,8 @@ class Stamps:
         This entry number is no later than the calls of those steps, so that `is_new` on the next worker does not
         mistake them for added steps.
         """
-        first_call_at = next((call.called_after for call in self._replay.in_progress), self._replay.cursor)
+        in_progress = self._replay.unrecorded.in_progress
+        first_call_at = next((call.called_after for call in in_progress), self._replay.position.cursor)
         has_records = any(operation_of(request).has_entry for request in self._deliveries.requests)
         # With a recorded operation waiting, a suspension at that very entry would look like an ordinary wait.
         return max(first_call_at - 1, 0) if has_records else first_call_at

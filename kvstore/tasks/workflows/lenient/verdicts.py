@@ -16,8 +16,9 @@ Error messages say that a diverging replay "went astray".
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.entries import EFFECTS
+from kvstore.tasks.workflows.lenient.additions import reserves_name
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
-from kvstore.tasks.workflows.lenient.replay import LenientReplay, reserves_name
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.replay import describe, unknown_patch, went_astray
 
 
@@ -28,16 +29,16 @@ def verdict_on(replay: LenientReplay, *, is_complete: bool) -> Failure | None:
     """
     if not replay.unclaimed:
         return None
-    if replay.reversed_race is not None:
-        return replay.reversed_race
+    if replay.races.suspected_reversal is not None:
+        return replay.races.suspected_reversal
 
     # An unclaimed patch that was True shows that the run has taken a path which this worker's code lacks.
-    next_number = replay.next_unclaimed(replay.last_record)
+    next_number = replay.next_unclaimed(replay.position.last_record)
     for patch in replay.unclaimed_patches.values():
         if is_complete or patch.number <= next_number:
             return unknown_patch(patch)
 
-    for operation in replay.additions:
+    for operation in replay.additions.operations:
         record = _replaced_record(replay, operation, is_complete=is_complete)
         if record is not None:
             return astray(operation, record)
@@ -48,7 +49,7 @@ def _replaced_record(replay: LenientReplay, operation: LenientOperation, *, is_c
     """Return the unclaimed record that an added step or child would repeat, or whose place it would take."""
     if operation.has_record:
         return None
-    records = replay.unclaimed_effects
+    records = replay.unclaimed_effects.records
     if operation.is_handling_error and is_complete:
         records = replay.unclaimed  # compensation must not replace a sleep or a wait either
     for record in records.values():

@@ -4,7 +4,7 @@ from contextvars import copy_context
 from typing import final
 
 from kvstore.tasks.workflows.actions import Actions
-from kvstore.tasks.workflows.deliveries import Action, EntryRequest
+from kvstore.tasks.workflows.entry_request import Action, EntryRequest
 
 
 @final
@@ -30,7 +30,7 @@ class ChildCanceller:
         if self._has_started or self._running_submissions():
             return
         self._has_started = True
-        self._actions.start(self._cancel_children, self._actions.running_writes, copy_context())
+        self._actions.start(self._cancel_children, self._actions.writes, copy_context())
 
     def _running_submissions(self) -> list[EntryRequest]:
-        return [request for request in self._submissions if request.task in self._actions.running_steps]
+        return [request for request in self._submissions if request.task in self._actions.steps.running]

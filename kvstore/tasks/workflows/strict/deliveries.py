@@ -6,8 +6,9 @@ The fingerprint is a hash of the run's state. A replay must reach the same finge
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
-from kvstore.tasks.workflows.deliveries import Deliveries, EntryRequest
+from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.entries import INTERIM, Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 
 # Journals hold fingerprints, so the way to compute them must not change.
 _MODULUS: Final = 2**61 - 1
@@ -44,13 +45,14 @@ class StrictDeliveries(Deliveries):
     def missed_interruption(self, number: float) -> JournalEntry | None:
         """Return the next entry, if it records the interruption of a step that the replay has not interrupted."""
         # Only the entries of earlier attempts count, and only those since the run was last resumed.
-        if not self._journal.rewinds.last_at < number <= self._journal.loaded_until:
+        if not self._journal.rewinds.last_at < number <= self._journal.past.loaded_until:
             return None
-        if not self._offers or self._offers[0].rank != number:
+        delivery = self.select_next()
+        if delivery is None or delivery.rank != number:
             return None  # no operation waits for this entry
 
-        request, entry = self.peek()
+        entry = delivery.entry
         is_interruption = entry.kind == Kind.RETRY and entry.state == CANCELLED
-        if is_interruption and not request.is_interrupted:
+        if is_interruption and not delivery.request.is_interrupted:
             return entry
         return None

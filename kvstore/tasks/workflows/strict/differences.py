@@ -44,13 +44,15 @@ class Differences:
             return self._astray(f"the run had interrupted {describe(interruption)} at entry {number} of the journal")
 
         if number == END_OF_JOURNAL and self._has_added_call_before_suspension():
-            return self._astray(f"the run had waited without it after entry {self.journal.suspended_at} of the journal")
+            return self._astray(
+                f"the run had waited without it after entry {self.journal.past.suspended_at} of the journal"
+            )
         return None
 
     def _unrecorded_calls(self) -> list[Operation]:
         """Return the waiting operations that have no record, the latest first."""
         waiting = [request.operation for request in reversed(self.deliveries.requests)]
-        return [operation for operation in waiting if operation.key not in self.journal.first_number_by_key]
+        return [operation for operation in waiting if operation.key not in self.journal.index.first_number_by_key]
 
     def _has_added_call_before_suspension(self) -> bool:
         """Whether a call without a record precedes a suspension by lenient code.
@@ -58,7 +60,7 @@ class Differences:
         That code leaves no fingerprints, but suspends a run only when each waiting call has a record. So a call
         without one must have been added since. A suspension from before the run was last resumed proves nothing.
         """
-        suspended_at = self.journal.suspended_at  # the number of the last entry that the run had read by then
+        suspended_at = self.journal.past.suspended_at  # the number of the last entry that the run had read by then
         if not self.replay.follows_lenient_code or suspended_at <= self.journal.rewinds.last_at:
             return False
 

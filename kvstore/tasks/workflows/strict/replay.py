@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, final
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.entries import BEGINNINGS, EFFECTS, PATCH_APPLIED, STRICT_STAMP, Kind, stamp_of
 from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.replay import Replay
+from kvstore.tasks.workflows.replay import Operation, Replay
 
 END_OF_JOURNAL: Final = inf  # the position after all entries, for comparisons with their numbers
 NO_FINGERPRINT: Final = 0
@@ -45,7 +45,7 @@ class Stamp(NamedTuple):
 
 
 @final
-class StrictReplay(Replay):
+class StrictReplay(Replay[Operation]):
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
         self._pending_stamps: list[Stamp] = []  # a heap of the stamps that the replay has not reached yet
@@ -57,7 +57,7 @@ class StrictReplay(Replay):
         journal = self._journal
         compensation = self._compensation_numbers()
         first_changed_number = self._first_number_changed_by_resume(compensation)
-        for entry in journal.newly_loaded:
+        for entry in journal.past.newly_loaded:
             stamp = Stamp.of(entry)
             is_after_resume = entry.number > journal.rewinds.last_at
             is_still_valid = is_after_resume or stamp.taken_after < first_changed_number
@@ -68,10 +68,12 @@ class StrictReplay(Replay):
                 self.last_unverified_number = 0 if must_match else entry.number
                 self.follows_lenient_code = not stamp_of(entry, STRICT_STAMP)
             if self._was_running_at_failure(entry):
-                journal.records_to_claim.append(entry)
+                journal.past.records_to_claim.append(entry)
 
-        journal.records_to_claim = [entry for entry in journal.records_to_claim if entry.number not in compensation]
-        journal.records_to_claim.sort(key=lambda entry: entry.number)
+        journal.past.records_to_claim = [
+            entry for entry in journal.past.records_to_claim if entry.number not in compensation
+        ]
+        journal.past.records_to_claim.sort(key=lambda entry: entry.number)
         super().expect_more()
 
     def _was_running_at_failure(self, entry: JournalEntry) -> bool:
@@ -80,7 +82,7 @@ class StrictReplay(Replay):
         A resumed run must claim such a record, or it might repeat the effect.
         """
         journal = self._journal
-        if entry.kind not in EFFECTS or journal.first_number_by_key.get(entry.key) != entry.number:
+        if entry.kind not in EFFECTS or journal.index.first_number_by_key.get(entry.key) != entry.number:
             return False
         if not stamp_of(entry, STRICT_STAMP):
             return False
@@ -101,7 +103,7 @@ class StrictReplay(Replay):
         the handler, so entry 3 must be found too. Its stamp shows that it was called in a handler.
         """
         journal = self._journal
-        records = [entry for entry in journal.newly_loaded if entry.number < journal.rewinds.last_at]
+        records = [entry for entry in journal.past.newly_loaded if entry.number < journal.rewinds.last_at]
         aftermath_keys = {entry.key for entry in records if entry.number in journal.rewinds.aftermath}
         numbers = set()
 
@@ -126,7 +128,7 @@ class StrictReplay(Replay):
         journal = self._journal
         removed = compensation.union(journal.rewinds.forgotten, journal.rewinds.aftermath)
         first_number = min([journal.rewinds.last_at, *removed])
-        for entry in journal.newly_loaded:
+        for entry in journal.past.newly_loaded:
             is_removed = entry.number in removed or entry.key in journal.rewinds.discarded_keys
             if entry.call and is_removed:
                 first_number = min(first_number, Stamp.of(entry).called_after)
@@ -155,7 +157,7 @@ class StrictReplay(Replay):
         if self.last_delivered < self.last_unverified_number:
             return True
         # The run may have read further entries, without writing any, before it was last suspended.
-        return self.last_delivered <= self._journal.suspended_at
+        return self.last_delivered <= self._journal.past.suspended_at
 
     def skipped_record(self, before: float) -> JournalEntry | None:
         """Return a record whose operation should have been called before the delivery of this entry."""

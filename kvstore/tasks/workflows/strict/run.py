@@ -13,9 +13,10 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.workflows.branches import is_handling_error
-from kvstore.tasks.workflows.deliveries import ALL_EVENTS, EntryRequest
+from kvstore.tasks.workflows.context import is_handling_error
+from kvstore.tasks.workflows.deliveries import FIRST_EVENT
 from kvstore.tasks.workflows.entries import NOTE, PATCH_APPLIED, PATCH_RETIRED, PATCH_SKIPPED, STRICT_STAMP, Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import SPIN_SECONDS, Run, Starter, Verdict
@@ -147,8 +148,9 @@ class StrictRun(Run):
     def _next_number(self) -> float:
         """Return the number of the next entry to deliver, or END_OF_JOURNAL, which is above all numbers."""
         # Once the function has ended, its remaining branches must not consume signals.
-        events_blocked_from = ALL_EVENTS if self.root.done() else END_OF_JOURNAL
-        requested_number = self.deliveries.select_next(events_blocked_from)
+        events_blocked_from = FIRST_EVENT if self.root.done() else END_OF_JOURNAL
+        delivery = self.deliveries.select_next(events_blocked_from)
+        requested_number = END_OF_JOURNAL if delivery is None else delivery.rank
         cancel_number = self._pending_cancel_number
         if cancel_number is None:
             return requested_number
@@ -192,7 +194,7 @@ class StrictRun(Run):
             # number of the last entry that the run has acted on. If it advanced, the next worker would find those steps
             # in the run's past with neither an entry nor a fingerprint, and take them for calls that new code has
             # added. So it keeps its value from the previous suspension.
-            suspension.seen = self.journal.suspended_at
+            suspension.seen = self.journal.past.suspended_at
         return suspension
 
     def _has_unstamped_progress(self) -> bool:
@@ -222,23 +224,23 @@ class StrictRun(Run):
         """The number of the CANCEL entry that has yet to be delivered, if there is one."""
         if self.is_cancelled or self.root.done():
             return None
-        cancel_numbers = self.journal.cancel_requests
+        cancel_numbers = self.journal.index.cancel_requests
         return cancel_numbers[0] if cancel_numbers else None
 
     def _deliver_cancellation(self) -> None:
         self.is_cancelled = True
-        self.replay.last_delivered = max(self.replay.last_delivered, self.journal.cancel_requests[0])
+        self.replay.last_delivered = max(self.replay.last_delivered, self.journal.index.cancel_requests[0])
         self.is_root_cancelled = self.root.cancel()
 
     @property
     def open_cancel_requests(self) -> list[int]:
         """The CANCEL entries that still count after `continue_as_new`, because they never reached the function."""
-        return [] if self.is_root_cancelled else self.journal.cancel_requests
+        return [] if self.is_root_cancelled else self.journal.index.cancel_requests
 
     @property
     def _must_cancel_children(self) -> bool:
         """Whether the cancellation is delivered, but not yet propagated."""
-        has_cancelling_entry = self.journal.cancelling_at != 0
+        has_cancelling_entry = self.journal.index.cancelling_at != 0
         return self.is_cancelled and not has_cancelling_entry
 
     @property

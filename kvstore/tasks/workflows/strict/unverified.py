@@ -28,7 +28,7 @@ class UnverifiedPast:
         if len(self._deliveries.requests) != 1:
             return False
         [request] = self._deliveries.requests
-        return request.operation.has_record or request.operation.key in self._journal.retried_keys
+        return request.operation.has_record or request.operation.key in self._journal.index.retried_keys
 
     def is_provably_repeated(self, last_unverified_number: int) -> bool:
         """Whether the recorded calls alone prove that the replay has repeated the past up to this entry."""
@@ -38,5 +38,5 @@ class UnverifiedPast:
         ambiguous_entries += journal.unread_signals()
 
         # The run may have read further entries, without writing any, before it was last suspended.
-        end_of_past = max(last_unverified_number, journal.suspended_at)
+        end_of_past = max(last_unverified_number, journal.past.suspended_at)
         return self._is_sequential and all(entry.number > end_of_past for entry in ambiguous_entries)

@@ -1,0 +1,113 @@
+"""The worker of an `InlineRun`. It runs one attempt at a time on a simulated cluster, and skips all waits."""
+
+import asyncio
+import inspect
+from collections.abc import Sequence
+from contextvars import copy_context
+from math import inf
+from typing import Any, cast
+
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.tasks import Attempt
+from kvstore.tasks.attempt.call import Call
+from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Failure, Outcome, Success
+from kvstore.tasks.connections import in_inline_run
+from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.inline_client import CrashPlan, InlineClient
+from kvstore.tasks.workflows.inline_cluster import InlineCluster
+from kvstore.tasks.workflows.inline_keys import warn_not_simulated
+from kvstore.tasks.workflows.store import ignore_progress
+
+
+class InlineWorker:
+    def __init__(self, app: Any, cluster: InlineCluster, crash_plan: CrashPlan) -> None:
+        self.client = InlineClient(cluster, crash_plan)
+        self._app = app
+        self._cluster = cluster
+        self._crash_plan = crash_plan
+
+    async def run(self, task: pb.Task, events: Sequence[pb.JournalEntry]) -> dict[str, Any]:
+        """Run until the task has finished or is stuck, and return what a crash must not change.
+
+        events: the signals and cancellations for the task. Their `time_ms` counts from the start.
+        """
+        cluster = self._cluster
+        start_ms = cluster.now_ms
+        pending = sorted(events, key=lambda event: event.time_ms)
+        cluster.submit([task])
+        while cluster.unfinished:
+            earliest = min(cluster.unfinished.values(), key=lambda record: record.due_ms)
+            event_ms = start_ms + pending[0].time_ms if pending else inf
+            next_ms = min(earliest.due_ms, event_ms)
+            if next_ms == inf:  # nothing can wake any task
+                break
+            if task.id not in cluster.unfinished and next_ms > cluster.now_ms:
+                # The main task has finished, so the clock no longer skips ahead for the other tasks.
+                break
+
+            cluster.skip_to(int(next_ms))
+            if earliest.due_ms <= event_ms:
+                await self._attempt(earliest.task)
+            else:
+                cluster.append(task.id, pending.pop(0))
+        return self._summary(task.id)
+
+    def _summary(self, id_: str) -> dict[str, Any]:
+        outcome = self._cluster.records[id_].outcome
+        result = None
+        if outcome is not None:
+            result = outcome.data or pb.TaskState.Name(outcome.state)  # without a result, the state is compared
+        entries = [entry for journal in self._cluster.journals.values() for entry in journal]
+        return {
+            "result": result,
+            "keys": {key.decode(errors="surrogateescape"): value for key, value in self._cluster.keys.values.items()},
+            "steps": sorted(f"{entry.name} ({entry.key})" for entry in entries if entry.kind == Kind.STEP),
+        }
+
+    async def _attempt(self, task: pb.Task) -> None:
+        if task.deadline_ms and self._cluster.now_ms > task.start_time_ms + task.deadline_ms:
+            warn_not_simulated("deadline")
+        token = self._crash_plan.token
+        outcome = await self._call(task)
+        if token != self._crash_plan.token:
+            return  # the worker has crashed, and the task is still due
+
+        if isinstance(outcome, Success):
+            self._complete(task, outcome)
+        elif outcome.suspension is None:
+            self._fail(task, outcome)
+        else:
+            self._cluster.suspend(task.id, outcome.suspension)
+
+    async def _call(self, task: pb.Task) -> Outcome:
+        function = self._app.functions[task.name]
+        # An attempt uses only the `client` of its app, so this worker can take the app's place.
+        attempt = Attempt(task.id, number=1, tell=ignore_progress, token=self._crash_plan.token, app=cast(Any, self))
+        attempt.name = task.name
+        attempt._task = task
+        call = Call(self._app, function, attempt, task.payload, results=())
+
+        context = copy_context()
+        context.run(in_inline_run.set, True)
+        is_async = inspect.iscoroutinefunction(function.function)
+        calling = call.run_async() if is_async else asyncio.to_thread(call.run)
+        return await asyncio.create_task(calling, context=context)
+
+    def _complete(self, task: pb.Task, success: Success) -> None:
+        if self._cluster.commit(success.txn, success.tasks):
+            self._cluster.finish(task.id, state=pb.DONE, data=success.result)
+        else:
+            self._cluster.finish(task.id, state=pb.FAILED, error=CONDITION_FALSE)
+
+    def _fail(self, task: pb.Task, failure: Failure) -> None:
+        if failure.is_cancelled:
+            self._cluster.finish(task.id, state=pb.CANCELLED, error=failure.error)
+            return
+
+        has_retries = task.retries > 0 or not task.HasField("retries")  # a task is retried by default
+        is_retryable = not failure.is_final and not task.is_workflow
+        if has_retries and is_retryable:
+            warn_not_simulated("the retries of a task")
+        if task.HasField("on_failure"):
+            warn_not_simulated("on_failure")
+        self._cluster.finish(task.id, state=pb.FAILED, error=failure.error)

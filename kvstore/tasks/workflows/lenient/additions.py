@@ -1,0 +1,67 @@
+"""Collects both sides of a change to a workflow's code: the calls that are new, and the records that are left over.
+
+A replayed call *claims* its *record*, the first journal entry that an earlier attempt wrote for it. Steps and children
+are *effects*. Suppose that the journal has `reserve, charge, ship`, and new code calls `reserve, bill, ship`. Then
+`bill` is an *addition*, and `charge` is an *unclaimed effect*. Both lie between the same two records, so verdicts.py
+concludes that `bill` would charge a second time.
+"""
+
+from collections import Counter
+from typing import final
+
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.workflows.lenient.operations import LenientOperation
+from kvstore.tasks.workflows.lenient.records import names_its_branch
+
+
+@final
+class Additions:
+    """The effects without a record that were called while unclaimed records remained."""
+
+    def __init__(self) -> None:
+        self.operations: list[LenientOperation] = []
+        # The identities (digests of kind, name and arguments) of the calls that are known to replace no record.
+        self.harmless_identities: set[str] = set()
+        self._since_last_record: list[LenientOperation] = []
+
+    @property
+    def identities(self) -> set[str]:
+        """The identities of the additions, except for those that have found a record after all."""
+        return {operation.identity for operation in self.operations if not operation.has_record}
+
+    def pass_new_call(self, operation: LenientOperation) -> None:
+        self._since_last_record.append(operation)
+
+    def pass_record(self, number: int) -> None:
+        """Tell the new calls since the previous record that this record follows them."""
+        for operation in self._since_last_record:
+            operation.next_record = number
+        self._since_last_record.clear()
+
+
+@final
+class UnclaimedEffects:
+    def __init__(self) -> None:
+        self.records: dict[str, JournalEntry] = {}  # by key, in the journal's order
+        self._reserved_names: Counter[str] = Counter()
+
+    def add(self, record: JournalEntry) -> None:
+        self.records[record.key] = record
+        if reserves_name(record):
+            self._reserved_names[record.name] += 1
+
+    def discard(self, key: str) -> None:
+        record = self.records.pop(key, None)
+        if record is not None and reserves_name(record):
+            self._reserved_names[record.name] -= 1
+
+    def is_name_reserved(self, name: str) -> bool:
+        return self._reserved_names[name] > 0
+
+
+def reserves_name(record: JournalEntry) -> bool:
+    """Whether a replay that skips the record must not call a step of the same name, with other arguments."""
+    is_from_older_worker = not names_its_branch(record)
+    if is_from_older_worker:  # that worker may have left the record unused itself
+        return False
+    return not record.is_inserted  # during a deploy, the older code skips the steps that the newer has inserted

@@ -1,0 +1,86 @@
+"""Predicts which recorded calls a workflow's changed code is still going to make.
+
+A replayed call *claims* its *record*, the first journal entry that an earlier attempt wrote for it.
+
+    journal           new code
+                      await wait_for("approval")    # an *added wait*
+    1  STEP charge    await step(charge)
+
+While the replay stands at the wait, it cannot see whether `charge` follows or was deleted. A *probe* finds out: it is
+a second replay without any effect, in which added calls end at once. It gives up if the code uses their results.
+"""
+
+from math import inf
+from typing import NamedTuple, final
+
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
+from kvstore.tasks.workflows.lenient.operations import operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
+
+
+class Probe(NamedTuple):
+    """The result of a probe. `Probe()` has claimed every record."""
+
+    unclaimed_keys: frozenset[str] = frozenset()
+    certain_until: float = inf  # if the probe gave up: the number of the last entry that it had delivered
+    taken_at: int = 0  # the number of the journal's newest entry at the time of the probe
+
+    def has_claimed(self, record: JournalEntry) -> bool:
+        """Whether the code certainly still makes the record's call."""
+        return record.key not in self.unclaimed_keys
+
+    def is_call_deleted(self, record: JournalEntry) -> bool:
+        """Whether the code certainly no longer makes the record's call. After `certain_until`, that is unknown."""
+        return record.key in self.unclaimed_keys and record.number <= self.certain_until
+
+
+@final
+class Forecast:
+    """What is known from the latest probe. Without a probe, nothing is known."""
+
+    def __init__(self, journal: Journal, replay: LenientReplay, deliveries: LenientDeliveries) -> None:
+        self._journal = journal
+        self._replay = replay
+        self._deliveries = deliveries
+        self.probe: Probe | None = None  # the run sets this before its replay would skip a record
+
+    def is_known_to_be_called(self, record: JournalEntry) -> bool:
+        return self.probe is not None and self.probe.has_claimed(record)
+
+    def is_known_to_be_deleted(self, record: JournalEntry) -> bool:
+        return self.probe is not None and self.probe.is_call_deleted(record)
+
+    def is_outdated(self, probe: Probe) -> bool:
+        """Whether a new probe could tell more than this one."""
+        if self._journal.store.is_dry:  # a replay without effects gets no new results
+            return False
+        has_new_entries = self._journal.last_number > probe.taken_at
+        has_caught_up_with_probe = self._replay.position.cursor >= probe.certain_until
+        if not has_new_entries or not has_caught_up_with_probe:
+            return False
+        # An added step runs whatever the forecast is, so only an added wait is worth another probe.
+        unmatched_requests = self._deliveries.adoption.candidates()
+        return any(operation_of(request).is_sleep_or_wait for request in unmatched_requests)
+
+    def find_completed_call_after_added_wait(self) -> JournalEntry | None:
+        """Return the record of a completed call that an added wait keeps the replay from reaching, like `charge`."""
+        first_after_wait = self._first_number_after_added_wait()
+        for record in self._replay.unclaimed.values():
+            is_after_wait = record.number >= first_after_wait or self.is_known_to_be_called(record)
+            if is_after_wait and self._journal.recorded_end(record.key) is not None:
+                return record
+        return None
+
+    def _first_number_after_added_wait(self) -> float:
+        """Return the number of the first entry that comes after an open added wait, or infinity."""
+        waits = [operation for operation in map(operation_of, self._deliveries.requests) if operation.is_sleep_or_wait]
+        # A wait that has been placed in the run's past names the entry that follows it.
+        numbers: list[float] = [wait.backdated_to for wait in waits if wait.backdated_to]
+
+        # A wait that this attempt has added is where the probe gave up, if it did.
+        has_new_wait = any(wait.is_inserted and not wait.has_record for wait in waits)
+        if has_new_wait and self.probe is not None:
+            numbers.append(self.probe.certain_until + 1)
+        return min(numbers, default=inf)
