@@ -25,10 +25,11 @@ from kvstore.server.requests import batcher
 from kvstore.server.space import history_pruning
 from kvstore.server.space import quota as space_quota
 from kvstore.server.tasks import cron
-from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
+from kvstore.services import auth_changes, downloads, lease, lock_queue, long_reads, writes
 from kvstore.services.history import service as history
 from kvstore.services.tasks import checks as task_checks
 from kvstore.services.tasks import lists as task_lists
+from kvstore.services.tasks import new_tasks, write_requests
 from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import dispatch, subscriptions
 from kvstore.services.topics import messages as topic_messages
@@ -101,14 +102,14 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     # Tasks
     "to {} bytes of printable text": [task_rules.NAME_BYTES_MAX],
     "a task name; a cron expression | {} bytes; {} bytes": [task_rules.FUNCTION_BYTES_MAX, cron.CRON_BYTES_MAX],
-    "its time zone | {} bytes; {} bytes": [task_checks.SCHEDULE_NAME_BYTES_MAX, cron.TIME_ZONE_BYTES_MAX],
+    "its time zone | {} bytes; {} bytes": [new_tasks.SCHEDULE_NAME_BYTES_MAX, cron.TIME_ZONE_BYTES_MAX],
     "timeout or interval | {} years": [YEARS_MAX],
     "a stored error | {} characters": [task_rules.ERROR_LENGTH_MAX],
     "a progress text | {} characters": [task_rules.PROGRESS_LENGTH_MAX],
     "tasks in one request | {}": [transactions.TASKS_MAX],
     "| {}, nested at most {} deep": [size(task_rules.HANDLER_BYTES_MAX), task_rules.HANDLER_DEPTH_MAX],
     "one request replaces | {}": [submission.REPLACED_MAX],
-    "tasks in a group | {}": [task_checks.GROUP_MAX],
+    "tasks in a group | {}": [new_tasks.GROUP_MAX],
     "at most {} s apart": [staging.IDLE_SECONDS],
     "queues; workers; schedules | {}; {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX, limits.SCHEDULES_MAX],
     "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, queue_commands.RUNNING_MAX],
@@ -155,8 +156,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "delayed refusals | {} per client, {} per member": [rate_limits.DELAYED_MAX, rate_limits.ALL_DELAYED_MAX],
     # Authentication
     "a password | {} bytes": [passwords.BYTES_MAX],
-    "permissions of one role | {}": [auth.PERMISSIONS_MAX],
-    "| all users and roles | {}": [size(auth.TABLE_BYTES_MAX)],
+    "permissions of one role | {}": [auth_changes.PERMISSIONS_MAX],
+    "| all users and roles | {}": [size(auth_changes.TABLE_BYTES_MAX)],
     # Fields of logged requests
     "the same; {} characters are stored | `TaskFail": [task_rules.ERROR_LENGTH_MAX],
     "the first {} bytes are stored": [topic_messages.KEY_BYTES_MAX],
@@ -164,7 +165,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} characters | `TaskBeat.progress`": [task_rules.PROGRESS_LENGTH_MAX],
     "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],
     "{} bytes | `GroupPart.group`": [task_rules.NAME_BYTES_MAX],
-    "{} bytes | `TaskSchedule.name`": [task_checks.SCHEDULE_NAME_BYTES_MAX],
+    "{} bytes | `TaskSchedule.name`": [new_tasks.SCHEDULE_NAME_BYTES_MAX],
     "{} bytes | `Subscription.name`": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
     "{} bytes | `TaskSchedule.time_zone`": [cron.TIME_ZONE_BYTES_MAX],
     "a prefix of up to {} bytes": [quota_commands.PREFIX_BYTES_MAX],
@@ -173,13 +174,16 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
     "{} bytes | `PrefixAge.prefix`": [history_pruning.PREFIX_BYTES_MAX],
     "{} bytes | `Subscription.key`": [subscriptions.KEY_BYTES_MAX],
-    "{} in each, and {} new tasks": [transactions.TASKS_MAX, task_checks.FOLLOWING_MAX],
+    "{} in each, and {} new tasks": [transactions.TASKS_MAX, write_requests.FOLLOW_UP_TASKS_MAX],
     "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
     "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
     "{} | `HistoryBudget.prefixes`": [history_pruning.PREFIXES_MAX],
     "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
     "{} | `AuthUserAddRequest.name`": [size(manage.NAME_BYTES_MAX)],
-    "{} for all users and roles, and {} permissions": [size(auth.TABLE_BYTES_MAX), auth.PERMISSIONS_MAX],
+    "{} for all users and roles, and {} permissions": [
+        size(auth_changes.TABLE_BYTES_MAX),
+        auth_changes.PERMISSIONS_MAX,
+    ],
     "{} bytes; only the hash": [passwords.BYTES_MAX],
     # Tasks in one log entry
     "one entry starts | {}": [queue_commands.STARTS_MAX],
@@ -211,7 +215,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "read for {} minutes, or for {} s": [downloads.STALL_SECONDS / 60, downloads.ERASURE_STALL_SECONDS],
     # Memory for responses
     "Responses of up to {}": [size(memory_budget.SMALL_BYTES)],
-    "wait for up to {} s": [kv.MEMORY_WAIT_SECONDS],
+    "wait for up to {} s": [long_reads.MEMORY_WAIT_SECONDS],
     "unread data for {} s": [memory_budget.STALE_SECONDS],
 }
 

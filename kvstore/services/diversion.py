@@ -15,7 +15,7 @@ A caller with the metadata FAILOVER can go elsewhere, so it is refused in all th
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from google.protobuf import message_factory
 from google.protobuf.message import DecodeError
@@ -29,9 +29,11 @@ from kvstore.server.fitness import Condition, Fitness
 from kvstore.server.server import KvServer
 from kvstore.services.kv import MAX_STALENESS, is_serializable
 
-LEADER_WANTED: Final = "hasleader"
-STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, which have nowhere else to go
-GO_CLIENT: Final = "client-api-version"  # the metadata that etcd's Go client sends with each call
+# Keys of a caller's metadata.
+REQUIRE_LEADER: Final = "hasleader"
+SELF_CALL: Final = "kvstore-stays"  # marks a member's calls to itself, which have nowhere else to go
+GO_CLIENT: Final = "client-api-version"  # etcd's Go client sends this with each call
+
 RANGE: Final = "/etcdserverpb.KV/Range"
 
 # Prefixes of the methods with which an operator inspects and repairs a member. These calls are never diverted. The Auth
@@ -56,15 +58,25 @@ ENDLESS_STREAMS: Final = frozenset(
 Close = Callable[[KvError], None]
 
 
+class _OpenStream(NamedTuple):
+    method: str
+    caller: Caller
+    close: Close
+
+
 @final
 class FitnessDiversion:
+    """Implements the RPC server's `Diversion` protocol."""
+
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._is_fit = True  # the result of the last fitness check
         # Whether this member has ever been ready and made progress. Until then, a stall counts as part of the startup.
         self._has_started = False
-        self._streams: dict[object, tuple[str, Caller, Close]] = {}
+        self._streams: dict[object, _OpenStream] = {}
         server.node.on_fitness.append(self._fitness_checked)
+
+    # New calls
 
     @property
     def is_on(self) -> bool:
@@ -75,18 +87,49 @@ class FitnessDiversion:
         """Return the error that sends this caller to another member, or None if the call is served here."""
         if not self.is_on:
             return None
-        server = self._server
-        fitness = server.node.fitness
-        if self._diverts(fitness.condition, caller) and not self._may_stay(method, caller, request):
-            if caller.text(GO_CLIENT):
-                return GO_DIVERTED
-            # The error must not be "no leader", which makes etcd's clients abandon a watch instead of resuming it.
-            return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {fitness.problem}")
+        condition = self._server.node.fitness.condition
+        if self._is_diverted(condition, caller) and not self._is_always_served(method, caller, request):
+            return self._unavailable_error(caller)
 
-        is_leaderless = fitness.condition is Condition.LEADERLESS or not server.has_leader
-        if is_leaderless and caller.text(LEADER_WANTED) == "true":
-            return NO_LEADER
-        return None
+        is_leaderless = condition is Condition.LEADERLESS or not self._server.has_leader
+        requires_leader = caller.text(REQUIRE_LEADER) == "true"
+        return NO_LEADER if is_leaderless and requires_leader else None
+
+    def _is_diverted(self, condition: Condition, caller: Caller) -> bool:
+        """Whether this caller gets Unavailable in this condition."""
+        can_fail_over = bool(caller.text(FAILOVER))
+        if condition is Condition.STALLED:
+            return can_fail_over or self._has_started
+        if condition is Condition.LEADERLESS:
+            # A caller that has set REQUIRE_LEADER, to any value, gets what etcd would do: "no leader", or a wait.
+            return can_fail_over and not caller.text(REQUIRE_LEADER)
+        if condition is Condition.SLOW:
+            return can_fail_over
+        return False
+
+    def _unavailable_error(self, caller: Caller) -> KvError:
+        """The error must not be "no leader", which makes etcd's clients abandon a watch instead of resuming it."""
+        if caller.text(GO_CLIENT):
+            return GO_DIVERTED
+        server = self._server
+        return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {server.node.fitness.problem}")
+
+    def _is_always_served(self, method: str, caller: Caller, request: bytes) -> bool:
+        if method.startswith(OPERATOR_METHODS) or caller.text(SELF_CALL):
+            return True
+        if _accepts_stale_data(method, request):
+            return True
+        return method == RANGE and self._is_fresh_enough(caller)
+
+    def _is_fresh_enough(self, caller: Caller) -> bool:
+        """Whether the caller accepts a read that is as stale as this member may be."""
+        try:
+            bound_ms = int(caller.text(MAX_STALENESS))
+        except ValueError:  # the caller has given no valid bound
+            return False
+        return 1000 * self._server.reads.staleness(self._server.now()) <= bound_ms
+
+    # Open streams
 
     def ends(self, method: str) -> bool:
         """Whether streams of this method are closed when the member becomes unfit."""
@@ -97,7 +140,7 @@ class FitnessDiversion:
         """Keep track of an open stream, to close it if the member becomes unfit."""
         key = object()  # identifies this stream
         if self.ends(method):
-            self._streams[key] = (method, caller, close)
+            self._streams[key] = _OpenStream(method, caller, close)
         try:
             yield
         finally:
@@ -111,41 +154,22 @@ class FitnessDiversion:
         if not self._is_fit:
             self._close_streams(has_become_slow)
 
-    def _diverts(self, condition: Condition, caller: Caller) -> bool:
-        """Whether this caller is sent elsewhere in this condition, by the rules at the top of the module."""
-        if condition is Condition.LEADERLESS and caller.text(LEADER_WANTED):
-            return False  # `refusal` answers "no leader" instead, which also makes this caller try another member
-        if caller.text(FAILOVER):
-            return condition is not Condition.FIT
-        return condition is Condition.STALLED and self._has_started
-
     def _close_streams(self, has_become_slow: bool) -> None:
-        for key, (method, caller, close) in list(self._streams.items()):
-            error = self.refusal(method, caller, request=b"")
-            if has_become_slow and caller.text(GO_CLIENT) and not caller.text(STAYS):
-                error = GO_DIVERTED
+        for key, stream in list(self._streams.items()):
+            error = self._stream_error(stream, has_become_slow)
             if error is not None:
                 self._streams.pop(key, None)
-                close(error)
+                stream.close(error)
 
-    def _may_stay(self, method: str, caller: Caller, request: bytes) -> bool:
-        """Return whether a member serves this call in every condition."""
-        if method.startswith(OPERATOR_METHODS) or caller.text(STAYS):
-            return True
-        if _is_serializable(method, request):
-            return True
-        return method == RANGE and self._is_fresh_enough(caller)
-
-    def _is_fresh_enough(self, caller: Caller) -> bool:
-        """Whether the caller accepts a read that is as stale as this member may be."""
-        try:
-            bound_ms = int(caller.text(MAX_STALENESS))
-        except ValueError:  # the caller has given no valid bound
-            return False
-        return 1000 * self._server.reads.staleness(self._server.now()) <= bound_ms
+    def _stream_error(self, stream: _OpenStream, has_become_slow: bool) -> KvError | None:
+        """Return the error with which to close the stream, or None if it stays open."""
+        is_go_client = bool(stream.caller.text(GO_CLIENT)) and not stream.caller.text(SELF_CALL)
+        if has_become_slow and is_go_client:
+            return GO_DIVERTED
+        return self.refusal(stream.method, stream.caller, request=b"")
 
 
-def _is_serializable(method: str, request: bytes) -> bool:
+def _accepts_stale_data(method: str, request: bytes) -> bool:
     """Return whether the request, of whatever type, asks for a serializable read."""
     try:
         # The path "/etcdserverpb.KV/Range" becomes the name "etcdserverpb.KV.Range".

@@ -31,7 +31,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
-from kvstore.services.kv import LONG_READS_MAX
+from kvstore.services.long_reads import LONG_READS_MAX
 from kvstore.services.permissions import check
 from kvstore.services.writes import Writes
 from kvstore.state.checks import check_put, check_ttl
@@ -86,7 +86,8 @@ class KeysService:
 
     def _write(self, field_tag: bytes, calls: list[Call]) -> None:
         """Propose the calls, each wrapped in the KeysOp field with this tag. Read-only txns are served here."""
-        for call, txn in self._writes.write(Op.KEYS, calls, field_tag):
+        read_only_txns = self._writes.write(Op.KEYS, calls, field_tag)
+        for call, txn in read_only_txns:
             self._background.start(self._read(call, partial(_read_txn, txn)))
 
     # Reads
@@ -147,24 +148,39 @@ async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, me
     budget = view.budget()
     names = list[bytes]()
     check(view.auth.refuse_stale(who))
-    start = schema.after(TOPIC_KEYS + request.after + b"/") if request.after else TOPIC_KEYS
+    cursor = _after_topic(request.after) if request.after else TOPIC_KEYS
 
-    for low, end in view.auth.readable(who.user, start, schema.after(TOPIC_KEYS)):
+    for low, high in view.auth.readable(who.user, cursor, schema.after(TOPIC_KEYS)):
         while len(names) <= TOPICS_MAX:  # one name beyond the page shows that there are more
-            bounds = schema.latest_rows(max(start, low), end)
-            rows = view.scan(*bounds).keys(1)
-            if not rows:
+            key = _first_key(view, max(cursor, low), high)
+            if key is None:
                 break
-            key = rows[0].removeprefix(schema.LATEST)
             meter.examine(1, len(key))
 
-            name, slash, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
-            is_live = view.get_unexpired(key) is not None
-            if is_live and name and topic_prefix(key):
-                names.append(name)
-            # Continue at the next key. Once an unexpired key of a topic has been found, skip the topic's other keys.
-            start = key + b"\0"
-            if is_live and slash:
-                start = schema.after(TOPIC_KEYS + name + slash)
+            name = _topic_of(key)
+            is_expired = view.get_unexpired(key) is None
+            if name is None or is_expired:
+                cursor = key + b"\0"  # the next key
+            else:
+                cursor = _after_topic(name)
+                is_valid_topic = bool(name and topic_prefix(key))
+                if is_valid_topic:
+                    names.append(name)
             await budget.pause_if_spent()
     return TopicsResponse(names=names[:TOPICS_MAX], more=len(names) > TOPICS_MAX).SerializeToString()
+
+
+def _first_key(view: ReadView, low: bytes, high: bytes | None) -> bytes | None:
+    rows = view.scan(*schema.latest_rows(low, high)).keys(1)
+    return rows[0].removeprefix(schema.LATEST) if rows else None
+
+
+def _topic_of(key: bytes) -> bytes | None:
+    """Return b"orders" for the key kvstore/topics/orders/17, or None if no slash follows the name."""
+    name, slash, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
+    return name if slash else None
+
+
+def _after_topic(name: bytes) -> bytes:
+    """Return the lowest key after all keys of a topic."""
+    return schema.after(TOPIC_KEYS + name + b"/")

@@ -27,12 +27,29 @@ from kvstore.state.command import Op
 # Clients that predate `only_check` need at most this level, and look for the result of the check in `level`.
 OLD_CLIENT_LEVEL_MAX: Final = schema.LEVEL_WORKFLOWS
 
+# In etcd's ranges, a zero byte is the lowest key. As a range's end, it means that there is no end.
+_FIRST_KEY: Final = b"\0"
+_OPEN_END: Final = b"\0"
+
+
+def _level_to_report(level: int, request: pb.FeaturesRequest) -> int:
+    """An old client does not know `usable_level`, and would give up unless `level` itself is high enough."""
+    is_old_client = not request.only_check and request.needed_level <= OLD_CLIENT_LEVEL_MAX
+    return max(level, request.needed_level) if is_old_client else level
+
+
+def _is_current_backup(first_blob: bytes) -> bool:
+    """Whether the backup's header says that the member had caught up with a majority when it took the backup."""
+    decoder = Decoder(BytesIO(first_blob), name="the backup", kind=KIND)
+    return Header.from_json(decoder.header).is_current
+
 
 class PeersService(PeersServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
 
     async def List(self, request: pb.ListPeersRequest, context: Any) -> pb.ListPeersResponse:
+        """Query all members for their status."""
         return pb.ListPeersResponse(
             header=self._server.header_message(revision=0),
             peers=await self._server.overview.look(),
@@ -71,27 +88,32 @@ class PeersService(PeersServicer):
         if request.linearizable:
             await server.linearizable()
 
-        needed_level = request.needed_level
-        reachable_level = 0  # unknown, unless the client needs more than the current level
-        if server.store.feature_level < needed_level <= schema.LEVEL_NEWEST:
-            check(server.store.auth.refuse_user(identify(server, context)))
-            await server.features.check_raising(f"feature level {needed_level}")
-            reachable_level = schema.LEVEL_NEWEST
-
+        usable_level = await self._usable_level(request.needed_level, context)
         level = server.store.feature_level
-        # A current client reads `usable_level`. An old client would give up unless `level` itself is high enough.
-        is_old_client = not request.only_check and needed_level <= OLD_CLIENT_LEVEL_MAX
         return pb.FeaturesResponse(
             header=server.header_message(revision=0),
-            level=max(level, needed_level) if is_old_client else level,
-            usable_level=max(level, reachable_level),
+            level=_level_to_report(level, request),
+            usable_level=usable_level,
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
             max_txn_ops=server.config.max_txn_ops,
             max_request_bytes=server.config.max_request_bytes,
         )
 
+    async def _usable_level(self, needed_level: int, context: Any) -> int:
+        """Return the feature level on which the client can count. Raises KvError if a needed raise is impossible."""
+        store = self._server.store
+        needs_raise = store.feature_level < needed_level <= schema.LEVEL_NEWEST
+        if not needs_raise:
+            return store.feature_level
+
+        who = identify(self._server, context)
+        check(store.auth.refuse_user(who))
+        await self._server.features.check_raising(f"feature level {needed_level}")
+        return max(store.feature_level, schema.LEVEL_NEWEST)  # a raise always goes to the newest level
+
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
+        """Raise the feature level to the newest one, and then the etcd version that the cluster reports."""
         who = await check_root(self._server, context)
         await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}", user=who.user)
         await self._server.versions.advance()
@@ -115,14 +137,15 @@ class PeersService(PeersServicer):
         return await self._access(who)
 
     async def _access(self, who: Identity) -> pb.AccessResponse:
+        """Report the access settings, and the ranges that the user may read and write."""
         table = self._server.auth.table
         response = pb.AccessResponse(
             header=self._server.header_message(revision=0), workers_need_write=table.workers_need_write
         )
-        for low, high in table.readable(who.user, b"\0", None):
-            response.readable.add(key=low, range_end=high or b"\0")
+        for low, high in table.readable(who.user, _FIRST_KEY, None):
+            response.readable.add(key=low, range_end=high or _OPEN_END)
         for low, high in table.writable(who.user):
-            response.writable.add(key=low, range_end=high or b"\0")
+            response.writable.add(key=low, range_end=high or _OPEN_END)
         response.is_restricted = table.refuse_root(who) is not None
         if not response.is_restricted:
             response.queue_readers.extend(await queue_readers(self._server))
@@ -130,13 +153,11 @@ class PeersService(PeersServicer):
 
     @while_allowed(lambda table, who, _: table.refuse_backup(who))
     async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
-        await self._server.shipper.name_timeline()
+        await self._server.shipper.name_timeline()  # a backup identifies its cluster by this name
         async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
             blob, remaining = await anext(parts)  # the file's header
-            decoder = Decoder(BytesIO(blob), "the backup", KIND, ())
-            is_current = Header.from_json(decoder.header).is_current
             # As in Maintenance.Snapshot, an empty response header says that this member could not reach a majority.
-            header = None if is_current else ResponseHeader()
+            header = None if _is_current_backup(blob) else ResponseHeader()
             yield SnapshotResponse(header=header, blob=blob, remaining_bytes=remaining)
             async for blob, remaining in parts:
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
@@ -149,6 +170,7 @@ class PeersService(PeersServicer):
         return pb.RepairResponse()
 
     async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
+        """Compare the members' hashes of one part of the keys. The client continues at `next_key`."""
         await check_root(self._server, context)
         result = await self._server.corruption.comparison.part(request.key, request.revision)
         return pb.CheckResponse(

@@ -5,14 +5,13 @@ A failed job deletes no finished backup, and leaves no file that would later dis
 """
 
 import asyncio
-import json
 import os
 import shutil
 import sys
 import tempfile
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
@@ -25,19 +24,17 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import is_encrypted
 from kvstore.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, missing_key
 from kvstore.backup.complete.drivers import Forbidden
-from kvstore.backup.complete.pruning import prune_files
 from kvstore.common.fsync import sync_directory
-from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
+from kvstore.common.reserved import BACKUPS_KEPT
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
-from kvstore.state.tasks.tables.schedules import given_name, list_schedules
+from kvstore.services.tasks.backup_retention import Retention, read_keep_by_schedule
 
 log = structlog.get_logger(__name__)
 
 # The name prefix of a trial restore's folder. A member removes such folders at startup, and an erasure waits until they
 # are gone.
 TRIAL_PREFIX: Final = "snapshot-file-trial"
-_KEEP_ALL: Final = 0  # the value of `keep` with which no backup is deleted
 
 
 @final
@@ -57,16 +54,8 @@ class BackupJob:
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
 
-        await self._server.shipper.name_timeline()
-        local = self._server.shipper.local
-        destination = self._server.shipper.destination
-        assert local is not None
-        assert destination is not None
-        # The listing is only a probe. It fails if the folder has vanished and there is no --backup-url.
-        await in_daemon_thread(local.list)
-        await self._refuse_if_encrypted(local)
-        keep_by_schedule = await self._keep_by_schedule()
-
+        local = await self._prepare_local_folder()
+        retention = Retention(keep, await read_keep_by_schedule(self._server.store))
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
         stat = await in_daemon_thread(path.stat)
@@ -75,30 +64,44 @@ class BackupJob:
         buckets = [local]
         if config.backup_url:
             try:
-                await self._refuse_if_encrypted(destination)
-                await in_daemon_thread(partial(destination.upload, name, path))
+                remote = await self._upload(name, path)
             except BackupError:
-                await _prune(local, header, keep, keep_by_schedule, has_failed=True)
+                await retention.prune(local, header, has_upload_failed=True)
                 raise
-            result["url"] = destination.url(name)
-            buckets.append(destination)
+            result["url"] = remote.url(name)
+            buckets.append(remote)
         await in_daemon_thread(partial(_move, path, path.with_name(name)))  # drops the prefix UNCOPIED
 
-        reports = [await _prune(bucket, header, keep, keep_by_schedule, has_failed=False) for bucket in buckets]
-        reports.append({"warning": self._server.shipper.job_warning})
-        return {**result, **_merge_reports(reports)}
+        for bucket in buckets:
+            await retention.prune(bucket, header)
+        return {**result, **self._report(retention)}
 
-    async def _keep_by_schedule(self) -> dict[str, int]:
-        """Return how many backups each backup schedule retains, by schedule name. Paused schedules are included."""
-        keep_by_name = dict[str, int]()
-        after = ""
-        while page := list_schedules(self._server.store, after, count=100):
-            for schedule in page:
-                if (schedule.task.queue, schedule.task.name) == (BACKUP_QUEUE, "backup"):
-                    keep_by_name[given_name(schedule.name)] = _keep_argument(schedule.task.payload)
-            after = page[-1].name
-            await asyncio.sleep(0)
-        return keep_by_name
+    async def _prepare_local_folder(self) -> Bucket:
+        """Return the bucket of --backup-dir. Raises BackupError if no backup should be written there."""
+        await self._server.shipper.name_timeline()  # a backup identifies its cluster by this name
+        local = self._server.shipper.local
+        assert local is not None
+        # The listing fails if the folder has vanished. With --backup-url it does not, as the folder may be temporary.
+        await in_daemon_thread(local.list)
+        await self._refuse_if_encrypted(local)
+        return local
+
+    async def _upload(self, name: str, path: Path) -> Bucket:
+        """Copy the backup to --backup-url, and return that bucket. Raises BackupError."""
+        remote = self._server.shipper.destination
+        assert remote is not None
+        await self._refuse_if_encrypted(remote)
+        await in_daemon_thread(partial(remote.upload, name, path))
+        return remote
+
+    def _report(self, retention: Retention) -> dict[str, str]:
+        """Return the optional fields of the job's result."""
+        report = {}
+        if deleted := _join_distinct(retention.deletions):
+            report["deleted"] = deleted
+        if warning := _join_distinct([*retention.warnings, self._server.shipper.job_warning]):
+            report["warning"] = warning
+        return report
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
@@ -135,61 +138,13 @@ class BackupJob:
         return header, path
 
 
-def _keep_argument(payload: bytes) -> int:
-    """Return the argument `keep` of a backup task, whose payload is [args, kwargs] in JSON."""
-    try:
-        args, kwargs = json.loads(payload or b"[[], {}]")
-        if args:
-            return int(args[0])
-        return int(kwargs.get("keep", BACKUPS_KEPT))
-    except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
-        return _KEEP_ALL  # an edit has made the arguments invalid, so the schedule's earlier backups all stay
-
-
-def _merge_reports(reports: list[dict[str, str]]) -> dict[str, str]:
-    """Join the distinct texts of each field."""
-    merged = {}
-    for field in ("deleted", "warning"):
-        texts = [report[field] for report in reports if report.get(field)]
-        if texts:
-            merged[field] = "; ".join(dict.fromkeys(texts))
-    return merged
+def _join_distinct(texts: list[str]) -> str:
+    return "; ".join(text for text in dict.fromkeys(texts) if text)
 
 
 def _move(source: Path, target: Path) -> None:
     source.replace(target)
     sync_directory(target.parent)
-
-
-async def _prune(
-    bucket: Bucket, newest: Header, keep: int, keep_by_schedule: dict[str, int], *, has_failed: bool
-) -> dict[str, str]:
-    """Delete old backups, and return the texts "deleted" and "warning" for the job's result, where they apply.
-
-    A failure to delete is only a warning, since retrying the job would add yet another backup.
-
-    has_failed: whether the newest backup could not be copied to --backup-url.
-    """
-    if keep == _KEEP_ALL:
-        return {}
-
-    report: dict[str, str] = {}
-    deleted: list[str] = []
-    prune = partial(
-        prune_files, bucket, newest, keep, has_failed=has_failed, on_delete=deleted.append, schedules=keep_by_schedule
-    )
-    try:
-        await in_daemon_thread(prune)
-    except BackupError as error:
-        log.warning("could not delete old backups", reason=str(error))
-        report["warning"] = f"could not delete old backups: {error}"
-
-    if deleted:
-        newest_deleted = deleted[0]
-        oldest_deleted = deleted[-1]
-        span = oldest_deleted if oldest_deleted == newest_deleted else f"{oldest_deleted} to {newest_deleted}"
-        report["deleted"] = f"{len(deleted)} in {bucket.location} ({span})"
-    return report
 
 
 async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None:
@@ -198,29 +153,30 @@ async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None
     This runs an operator's commands in subprocesses, so it does not slow down the member's event loop.
     """
     key_flags = [f"--key-file={key_file}"] if key_file else []
-    await _run_trial(
-        scratch, lambda folder: ["kvstore", "restore", f"--from={file}", f"--data-dir={folder}/data", *key_flags]
-    )
-    await _run_trial(
-        scratch, lambda _: ["kvstore.kvctl.main", "backup", "verify", "--deep", *key_flags, "--", str(file)]
-    )
+    async with _trial_folder(scratch) as folder:
+        await _run_module("kvstore", ["restore", f"--from={file}", f"--data-dir={folder}/data", *key_flags], folder)
+    async with _trial_folder(scratch) as folder:
+        await _run_module("kvstore.kvctl.main", ["backup", "verify", "--deep", *key_flags, "--", str(file)], folder)
 
 
-async def _run_trial(scratch: Path, command: Callable[[str], list[str]]) -> None:
-    """Run a Python module. `command` gets a temporary directory, and returns the module's name and arguments."""
+@asynccontextmanager
+async def _trial_folder(scratch: Path) -> AsyncIterator[str]:
     folder = await in_daemon_thread(partial(tempfile.TemporaryDirectory, prefix=TRIAL_PREFIX, dir=scratch))
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", *command(folder.name)),
-        stdout=DEVNULL,
-        stderr=PIPE,
-        env={**os.environ, "TMPDIR": folder.name},
-    )
+    try:
+        yield folder.name
+    finally:
+        await in_daemon_thread(folder.cleanup)
+
+
+async def _run_module(module: str, arguments: list[str], temporary_folder: str) -> None:
+    command = [sys.executable, "-P", "-m", module, *arguments]
+    environment = {**os.environ, "TMPDIR": temporary_folder}
+    process = await asyncio.create_subprocess_exec(*command, stdout=DEVNULL, stderr=PIPE, env=environment)
     try:
         _, stderr = await process.communicate()
     finally:
         with suppress(ProcessLookupError):
             process.kill()
-        await in_daemon_thread(folder.cleanup)
     if process.returncode:
         _, _, last_line = stderr.decode(errors="replace").strip().rpartition("\n")  # earlier lines report the progress
         raise RuntimeError(f"the backup cannot be restored: {last_line}")

@@ -10,9 +10,7 @@ member registers as a worker only while a job is waiting for it. Only root may u
 import asyncio
 import json
 import secrets
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple, final
 
 import structlog
 
@@ -40,6 +38,14 @@ IDLE_SECONDS: Final = 5.0  # how long a member without a job stays registered as
 TTL_SECONDS: Final = 10  # the TTL of the lease with which a member registers as a worker
 YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail waits for another member to take the job
 
+_NO_ARGUMENTS: Final = b"[[], {}]"  # a payload is [args, kwargs] in JSON
+
+
+class _Job(NamedTuple):
+    task: pb.Task
+    token: int  # the fencing token of this attempt
+    attempt: int  # the number of this attempt, from 1
+
 
 @final
 class MemberJobs:
@@ -63,16 +69,23 @@ class MemberJobs:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            backup_may_fail = self._backup_may_fail()
-            if backup_may_fail and BACKUP_QUEUE in self._queues_with_jobs():
-                await asyncio.sleep(YIELD_SECONDS)
-            if waiting := self._queues_with_jobs():
-                try:
-                    # A member whose backup may fail joins the backup queue only for a job that nobody else took.
-                    await self._work(waiting if backup_may_fail else self._queues)
-                except KvError as error:
-                    log.warning("could not start a built-in job yet", reason=error.message)
-                    await asyncio.sleep(IDLE_SECONDS)
+            queues = await self._queues_to_join()
+            if not queues:
+                continue
+            try:
+                await self._work(queues)
+            except KvError as error:
+                log.warning("could not start a built-in job yet", reason=error.message)
+                await asyncio.sleep(IDLE_SECONDS)
+
+    async def _queues_to_join(self) -> list[str]:
+        """Return the queues for which to register as a worker. There are none while no job is waiting."""
+        if not self._backup_may_fail():
+            return self._queues if self._queues_with_jobs() else []
+        # Join the backup queue only for a job that no other member takes.
+        if BACKUP_QUEUE in self._queues_with_jobs():
+            await asyncio.sleep(YIELD_SECONDS)
+        return self._queues_with_jobs()
 
     def _backup_may_fail(self) -> bool:
         if BACKUP_QUEUE not in self._queues:
@@ -99,23 +112,22 @@ class MemberJobs:
         self._worker_id = lease
         self._takes_jobs = True
         self._assigned = asyncio.Queue()
-        # From LEVEL_DELIVERY on, a worker's lease is granted even if the store is full.
-        request_id = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
-        grant = LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS)
-        await self._propose(Op.LEASE_GRANT, grant.SerializeToString(), request_id)
+        await self._grant_lease(lease)
 
         renewing = asyncio.create_task(self._keep(lease))
         try:
             await self._propose_command(work=pb.TaskWorkRequest(worker=lease, queues=queues, capacity=1))
-            with suppress(TimeoutError):
-                while self._takes_jobs and not renewing.done():
-                    async with asyncio.timeout(IDLE_SECONDS):
-                        delivery = await self._assigned.get()
-                    await self._run_job(delivery)
+            await self._run_until_idle(renewing)
         finally:
             self._takes_jobs = False
             renewing.cancel()
         await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
+
+    async def _grant_lease(self, lease: int) -> None:
+        # From LEVEL_DELIVERY on, a worker's lease is granted even if the store is full.
+        request_id = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
+        grant = LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS)
+        await self._propose(Op.LEASE_GRANT, grant.SerializeToString(), request_id)
 
     async def _keep(self, lease: int) -> None:
         """Renew the lease until it has expired or was revoked."""
@@ -130,49 +142,75 @@ class MemberJobs:
             if ttls[0] == 0:  # the lease is gone
                 return
 
+    async def _run_until_idle(self, renewing: asyncio.Task[None]) -> None:
+        """Run the assigned jobs. Stop early if a backup has failed, or if `renewing` has found the lease gone."""
+        while self._takes_jobs and not renewing.done():
+            try:
+                async with asyncio.timeout(IDLE_SECONDS):
+                    delivery = await self._assigned.get()
+            except TimeoutError:
+                return
+            await self._run_job(delivery)
+
+    async def _stop_taking_jobs(self) -> None:
+        await self._propose_command(work=pb.TaskWorkRequest(worker=self._worker_id, capacity=0))
+        self._takes_jobs = False
+
+    async def _complete(self, job: _Job, result: dict[str, Any]) -> None:
+        raw = json.dumps({"member": self._server.config.name, **result}).encode()
+        await self._propose_command(complete=pb.TaskCompleteRequest(id=job.task.id, token=job.token, result=raw))
+
+    async def _fail(self, job: _Job, reason: str, *, is_final: bool = False) -> None:
+        request = pb.TaskFailRequest(id=job.task.id, token=job.token, error=reason, is_final=is_final)
+        await self._propose_command(fail=request)
+
+    # Jobs. Any exception becomes the task's error.
+
     async def _run_job(self, delivery: pb.Delivery) -> None:
-        """Run a job, and report its result or its error."""
         task_id = delivery.item
         task = read_task(TaskRows(self._server.store), task_id)
+        job = _Job(task, token=delivery.number, attempt=delivery.attempt)
         log.info("running a built-in job", task=task.id, job=task.name)
-        attempt: dict[str, Any] = {"id": task.id, "token": delivery.number}
-        functions: dict[str, Callable[..., Awaitable[Any]]] = {
-            "hash": self._hash,
-            "backup": BackupJob(self._server, task.id, delivery.attempt).run,
-        }
-        function = functions.get(task.name)
-        if function is None:
-            await self._propose_command(
-                fail=pb.TaskFailRequest(**attempt, error=f"unknown built-in job {task.name!r}", is_final=True)
-            )
-            return
-
-        is_backup = task.name == "backup"
-        try:
-            args, kwargs = json.loads(task.payload or b"[[], {}]")
-            audit = recording("BackupJob", request={"id": task.id}) if is_backup else nullcontext()
-            with audit:
-                result = await function(*args, **kwargs)
-        except Exception as error:  # every failure becomes the task's error
-            text = _error_text(error)
-            log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
-            if is_backup:  # stop taking jobs, so that the retry goes to another member
-                await self._propose_command(work=pb.TaskWorkRequest(worker=self._worker_id, capacity=0))
-                self._last_backup_failed = True
-                self._takes_jobs = False
-            await self._propose_command(fail=pb.TaskFailRequest(**attempt, error=text))
+        if task.name == "backup":
+            await self._run_backup(job)
+        elif task.name == "hash":
+            await self._run_hash(job)
         else:
-            if is_backup:
-                self._last_backup_failed = False
-            raw = json.dumps({"member": self._server.config.name, **result}).encode()
-            await self._propose_command(complete=pb.TaskCompleteRequest(**attempt, result=raw))
+            await self._fail(job, f"unknown built-in job {task.name!r}", is_final=True)
 
-    # Jobs
+    async def _run_backup(self, job: _Job) -> None:
+        try:
+            args, kwargs = json.loads(job.task.payload or _NO_ARGUMENTS)
+            with recording("BackupJob", request={"id": job.task.id}):  # in the audit log
+                result = await BackupJob(self._server, job.task.id, job.attempt).run(*args, **kwargs)
+        except Exception as error:
+            _log_failure(job, error)
+            await self._stop_taking_jobs()  # so that the retry goes to another member
+            self._last_backup_failed = True
+            await self._fail(job, _error_text(error))
+        else:
+            self._last_backup_failed = False
+            await self._complete(job, result)
+
+    async def _run_hash(self, job: _Job) -> None:
+        try:
+            args, kwargs = json.loads(job.task.payload or _NO_ARGUMENTS)
+            result = await self._hash(*args, **kwargs)
+        except Exception as error:
+            _log_failure(job, error)
+            await self._fail(job, _error_text(error))
+        else:
+            await self._complete(job, result)
 
     async def _hash(self, revision: int = 0) -> dict[str, Any]:
+        """Hash this member's keys, in the same way as for a peer that checks for corruption."""
         encoded = await self._server.corruption.answer(HashKVRequest(revision=revision).SerializeToString())
         result = HashKVResponse.FromString(encoded)
         return {"hash": result.hash, "revision": result.hash_revision, "compact_revision": result.compact_revision}
+
+
+def _log_failure(job: _Job, error: Exception) -> None:
+    log.warning("built-in job failed", task=job.task.id, job=job.task.name, reason=_error_text(error))
 
 
 def _error_text(error: Exception) -> str:

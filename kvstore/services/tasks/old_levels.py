@@ -25,7 +25,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.schedules import read_schedule
 
 
-def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
+def check_for_old_levels(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
     """Run the checks that apply skips at older feature levels. Call it before proposing. Raises KvError."""
     if store.feature_level < schema.LEVEL_TASK_INDEX:
         _drop_traces(command)

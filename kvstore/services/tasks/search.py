@@ -14,33 +14,34 @@ and are taken from the ledger in memory.
 """
 
 import asyncio
+import heapq
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
-from heapq import heapify, heappop, heapreplace
 from typing import Final, NamedTuple, final
 
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, DONE, FAILED, RUNNING, WAITING
 from kvstore.server.replica import Replica
 from kvstore.state.tasks.ledger import index
-from kvstore.state.tasks.timer_rows import NEVER
+from kvstore.state.tasks.ledger.assignment import Ledger
 
-_STORED_STATES: Final = (
-    WAITING,
-    DELAYED,
-    DONE,
-    FAILED,
-    CANCELLED,
-    BLOCKED,
-    DONE + index.PRUNABLE,
-    CANCELLED + index.PRUNABLE,
-)
+# The state of a task, by the number under which the index stores it.
+_STORED_STATES: Final[dict[int, int]] = {
+    WAITING: WAITING,
+    DELAYED: DELAYED,
+    DONE: DONE,
+    FAILED: FAILED,
+    CANCELLED: CANCELLED,
+    BLOCKED: BLOCKED,
+    DONE + index.PRUNABLE: DONE,
+    CANCELLED + index.PRUNABLE: CANCELLED,
+}
 # The fields before the queue have a fixed size, so any series with an empty queue name shows where the queue begins.
 _QUEUE_START: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - len(b"\0")
 _ANY_STATE: Final = 0
 _ANY_QUEUE: Final = ""
-_UNKNOWN_COUNT: Final = NEVER  # more rows than any series has
-_NO_SERIES: Final = b""  # the series prefix for a running task, which belongs to no series
+_UNKNOWN_COUNT: Final = sys.maxsize  # more rows than any series has
 _READ_AHEAD: Final = 32  # rows of a series that are read with one seek
 END: Final = b"\xff"  # sorts after every position
 
@@ -49,6 +50,14 @@ class _Series(NamedTuple):
     prefix: bytes  # the common prefix of the series' rows
     queue: str
     rows_max: int  # an upper bound on the number of its rows
+
+
+class SeriesHead(NamedTuple):
+    """The first row of a series."""
+
+    prefix: bytes
+    queue: str
+    position: bytes
 
 
 @final
@@ -60,19 +69,9 @@ class Search:
         self._view = replica.store.view()
         self._queue = queue
         self._budget = self._view.budget()
-        self._states = [stored for stored in _STORED_STATES if state in (_ANY_STATE, stored % index.PRUNABLE)]
+        self._states = [stored for stored, task_state in _STORED_STATES.items() if state in (_ANY_STATE, task_state)]
         self._running_attempts = list(ledger.running.values()) if state in (_ANY_STATE, RUNNING) else []
-
-        # A queue that has drained leaves many deleted rows behind, and looking for a row among them is slow. The ledger
-        # counts the waiting and the delayed tasks of each queue, so a read can stop when it has found that many.
-        self._counts_by_state: dict[int, dict[str, int]] = {WAITING: {}, DELAYED: {}}
-        queue_names = ledger.queues.keys() if queue == _ANY_QUEUE else ledger.queues.keys() & {queue}
-        for name in queue_names:
-            counts = ledger.queues[name].row
-            if counts.waiting:
-                self._counts_by_state[WAITING][name] = counts.waiting
-            if counts.delayed:
-                self._counts_by_state[DELAYED][name] = counts.delayed
+        self._counts_by_state = _known_counts(ledger, queue)
 
     def close(self) -> None:
         self._view.close()
@@ -80,24 +79,14 @@ class Search:
     def _first_row(self, low: bytes, high: bytes) -> bytes | None:
         return self._view.scan(low, high).first()
 
-    def _read_ahead(self, low: bytes, high: bytes, rows_left: int) -> list[bytes]:
-        """Read ahead in a series that has at most `rows_left` more rows. They are returned in reverse, for `pop`."""
-        if not rows_left:
-            return []
-        if rows_left > 1:  # the last row is read separately, and only when it is needed
-            rows = self._view.scan(low, high).keys(min(rows_left - 1, _READ_AHEAD))
-            return rows[::-1]
-        row = self._first_row(low, high)
-        return [] if row is None else [row]
-
-    def stored_series(self, common_prefix: bytes) -> Iterator[tuple[bytes, str, bytes]]:
-        """Yield each series whose rows begin with `common_prefix`: its prefix, its queue, and its newest position."""
+    def stored_series(self, common_prefix: bytes) -> Iterator[SeriesHead]:
+        """Yield the head of each series whose rows begin with `common_prefix`."""
         low = schema.TASK + common_prefix
         high = schema.after(schema.TASK + common_prefix)
         while (row := self._first_row(low, high)) is not None:
             separator = row.index(b"\0", _QUEUE_START)
             queue = row[_QUEUE_START:separator].decode()
-            yield row[: separator + 1], queue, row[separator + 1 :]
+            yield SeriesHead(prefix=row[: separator + 1], queue=queue, position=row[separator + 1 :])
             low = row[:separator] + b"\x01"  # skips the rest of the series
 
     def _series_to_read(self, selection: bytes) -> Iterator[_Series]:
@@ -108,8 +97,8 @@ class Search:
             elif self._queue != _ANY_QUEUE:
                 yield _Series(schema.TASK + index.series(state, selection, self._queue), self._queue, _UNKNOWN_COUNT)
             else:
-                for prefix, queue, _ in self.stored_series(index.state_rows(state) + selection):
-                    yield _Series(prefix, queue, _UNKNOWN_COUNT)
+                for head in self.stored_series(index.state_rows(state) + selection):
+                    yield _Series(head.prefix, head.queue, _UNKNOWN_COUNT)
 
     async def _running_positions(self, selection: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
         positions = []
@@ -126,31 +115,37 @@ class Search:
         self, selection: bytes, low: bytes, high: bytes, may_read: Callable[[str], bool]
     ) -> AsyncIterator[bytes]:
         """Yield the positions in [low, high) of a selection's tasks. It costs at least a seek for each series."""
-        # The heap has an entry for each series: its next position, its prefix, and how many rows can follow that one.
         running = await self._running_positions(selection, may_read)
-        heap = [(position, _NO_SERIES, 0) for position in running if low <= position < high]
+        sources = [_lazily_sorted([position for position in running if low <= position < high])]
         for series in self._series_to_read(selection):
             if may_read(series.queue):
-                row = self._first_row(series.prefix + low, series.prefix + high)
-                if row is not None:
-                    heap.append((row.removeprefix(series.prefix), series.prefix, series.rows_max - 1))
+                first_row = self._first_row(series.prefix + low, series.prefix + high)
+                if first_row is not None:
+                    sources.append(self._positions(series, first_row, high))
             await self._budget.pause_if_spent()
-        heapify(heap)
 
-        buffers: dict[bytes, list[bytes]] = {}  # by the prefix of a series: the rows that have been read ahead
-        while heap:
-            position, prefix, rows_left = heap[0]
+        for position in heapq.merge(*sources):
             yield position
-
-            if not buffers.get(prefix):
-                after_position = prefix + position + b"\0"
-                buffers[prefix] = self._read_ahead(after_position, prefix + high, rows_left)
-            if buffers[prefix]:
-                next_position = buffers[prefix].pop().removeprefix(prefix)
-                heapreplace(heap, (next_position, prefix, rows_left - 1))
-            else:
-                heappop(heap)  # this series is exhausted
             await self._budget.pause_if_spent()
+
+    def _positions(self, series: _Series, first_row: bytes, high: bytes) -> Iterator[bytes]:
+        """Yield the positions of one series, from its row `first_row` up to the position `high`."""
+        rows = [first_row]
+        rows_left = series.rows_max
+        while rows:
+            for row in rows:
+                yield row.removeprefix(series.prefix)
+            rows_left -= len(rows)
+            if not rows_left:
+                return
+            rows = self._read_ahead(rows[-1] + b"\0", series.prefix + high, rows_left)
+
+    def _read_ahead(self, low: bytes, high: bytes, rows_left: int) -> list[bytes]:
+        """Read the next rows of a series. Its last row is read alone, so as not to run into deleted rows after it."""
+        if rows_left > 1:
+            return self._view.scan(low, high).keys(min(rows_left - 1, _READ_AHEAD))
+        last_row = self._first_row(low, high)
+        return [] if last_row is None else [last_row]
 
     async def ids(self, count_max: int, may_read: Callable[[str], bool]) -> list[str] | None:
         """Return the ids of all tasks in id order, or None if there are more than `count_max`."""
@@ -165,6 +160,32 @@ class Search:
         if len(positions) > count_max:
             return None
         return sorted(map(id_at, positions))
+
+
+def _known_counts(ledger: Ledger, queue: str) -> dict[int, dict[str, int]]:
+    """Return the numbers of waiting and of delayed tasks, by state and queue.
+
+    A queue that has drained leaves many deleted rows behind, and looking for a row among them is slow. With these
+    counts, a read can stop when it has found all rows.
+    """
+    waiting: dict[str, int] = {}
+    delayed: dict[str, int] = {}
+    names = list(ledger.queues) if queue == _ANY_QUEUE else [queue]
+    for name in names:
+        if name not in ledger.queues:
+            continue
+        counts = ledger.queues[name].row
+        if counts.waiting:
+            waiting[name] = counts.waiting
+        if counts.delayed:
+            delayed[name] = counts.delayed
+    return {WAITING: waiting, DELAYED: delayed}
+
+
+def _lazily_sorted(positions: list[bytes]) -> Iterator[bytes]:
+    heapq.heapify(positions)
+    while positions:
+        yield heapq.heappop(positions)
 
 
 def id_at(position: bytes) -> str:

@@ -1,75 +1,47 @@
-"""kvstore.v1.Tasks: changes go through the log, and queries read the store. Worker streams are in workers.py."""
+"""kvstore.v1.Tasks: registers its methods, and serves its queries from the store after a read barrier.
+
+The methods that go through the log are in changes.py, and the streams of workers in workers.py.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import partial
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, final
 
 from google.protobuf.message import Message
 
-from kvstore.auth.table import NOBODY, Identity
-from kvstore.errors import TOO_MANY_REQUESTS, KvError
-from kvstore.mvcc import schema
+from kvstore.auth.table import Identity
+from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
 from kvstore.server.fitness import Condition
-from kvstore.server.members.features import BATCHED_ACKS, TASKS
-from kvstore.server.requests.idempotency_tags import idempotency_tag_of
-from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
-from kvstore.server.tasks.cron import first_time
 from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check, check_unchanged
-from kvstore.services.tasks.attempt_encoder import check_redeliverable
+from kvstore.services.tasks.changes import register_changes
 from kvstore.services.tasks.checks import (
     QUEUES_MAX,
     bad_request,
-    check_complete,
-    check_complete_many,
-    check_delete_schedule,
-    check_name,
-    check_set_queue,
-    check_submit,
-    check_task_reference,
-    fill_in_schedule,
-    txns_of,
 )
-from kvstore.services.tasks.completions import Completions
 from kvstore.services.tasks.lists import Lists
-from kvstore.services.tasks.old_levels import check_early
 from kvstore.services.tasks.schedule_list import visible_schedules
-from kvstore.services.tasks.space import admit_to_quota
+from kvstore.services.tasks.waiters import FINISHED_STATES, TaskWaiters
 from kvstore.services.tasks.workers import Workers
-from kvstore.services.writes import Writes, request_id_of
-from kvstore.state.checks import check_txn
-from kvstore.state.command import Op
-from kvstore.state.queue_commands import TaskEvents
+from kvstore.services.writes import Writes
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.admission.permissions import refuse_reading_queue, refuse_reading_task
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.journals import read_entries, read_head
-from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 WAITING_MAX: Final = 20_000  # maximum number of calls that wait for a task to finish
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
-
-
-_FINISHED_STATES: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
-
-
-class Waiter(NamedTuple):
-    call: Call
-    login: Login
-    since: float
 
 
 @final
@@ -78,30 +50,12 @@ class TaskService:
         self._server = server
         self._workers = Workers(server)
         self._writes = writes
-        self._waiting: dict[str, list[Waiter]] = {}  # by task id: the calls that wait for the task to finish
-        self._waiter_count = 0  # the number of calls in `_waiting`
+        self._waiters = TaskWaiters(server, self._check_readable)
         self._lists = Lists(server)
         self._background = background
-        server.tasks.on_events.append(self._on_events)
-        server.store.on_swap.append(self._on_snapshot_installed)
 
     def register(self, rpc: RpcServer) -> None:
-        max_ops = self._server.config.max_txn_ops
-        for operation, message, validate in (
-            ("submit", pb.TaskSubmitRequest, partial(check_submit, max_ops)),
-            ("complete", pb.TaskCompleteRequest, partial(check_complete, max_ops)),
-            ("complete_many", pb.TaskCompleteManyRequest, partial(check_complete_many, max_ops)),
-            ("fail", pb.TaskFailRequest, check_task_reference),
-            ("cancel", pb.TaskCancelRequest, check_task_reference),
-            ("retry", pb.TaskRetryRequest, check_task_reference),
-            ("set_queue", pb.TaskSetQueueRequest, lambda request: check_set_queue(self._server.tasks.ledger, request)),
-            ("set_schedule", pb.TaskSetScheduleRequest, self._prepare_schedule),
-            ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
-        ):
-            method = "".join([part.title() for part in operation.split("_")])  # "set_queue" becomes "SetQueue"
-            handler = partial(self._handle_changes, operation, message.FromString, validate)
-            rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
-
+        register_changes(rpc, self._server, self._writes)
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
         self.add_method(rpc, "Journal", pb.TaskJournalRequest, self._journal)
         self.add_method(rpc, "List", pb.TaskListRequest, self._list)
@@ -109,97 +63,6 @@ class TaskService:
         self.add_method(rpc, "Queues", pb.TaskQueuesRequest, self._queues)
         self.add_method(rpc, "Schedules", pb.TaskSchedulesRequest, self._schedules)
         rpc.add_stream("/kvstore.v1.Tasks/Work", self._workers.open)
-
-    # -- changes -------------------------------------------------------------------------------------
-
-    def _prepare_schedule(self, request: pb.TaskSetScheduleRequest) -> None:
-        """Validate the schedule and fill in the time of its next run. Raises KvError."""
-        schedule = request.schedule
-        fill_in_schedule(schedule)
-        if request.owner:
-            check_name("the name of an app", request.owner)
-
-        rows = TaskRows(self._server.store)
-        # Find the schedule that this one replaces. If its name was taken, it is stored under its name and queue.
-        stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
-        if stored is None:
-            stored = read_schedule(rows, schedule.name)
-        is_of_other_queue = stored is not None and stored.task.queue != schedule.task.queue
-        if is_of_other_queue and self._server.store.auth.enabled:
-            stored = None  # the stored schedule may belong to another team, so it is not the one being replaced
-
-        now = self._server.log_time()
-        offset = read_offset(self._server.store)  # how far the log's time is ahead of the cluster's
-        schedule.next_ms = first_time(schedule, stored, now // MILLISECOND, offset // MILLISECOND)
-
-    def _handle_changes(
-        self, operation: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
-    ) -> None:
-        """Propose requests, once the cluster supports tasks. `operation` is their type, such as "submit"."""
-        if self._server.features.has_level:
-            self._admit_and_propose(operation, parse, validate, calls)
-            return
-        propose = partial(self._admit_and_propose, operation, parse, validate, calls)
-        self._server.features.when_enabled(TASKS, propose, partial(_fail_all, calls))
-
-    def _admit_and_propose(
-        self, operation: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
-    ) -> None:
-        """Validate the calls, check the storage quota and the cost of their txns, and propose those that pass."""
-        valid = parsed(calls, parse, validate)
-        fitting = admit_to_quota(self._server, valid, partial(_commands_of, operation))
-        admitted = [(call, request) for call, request in fitting if self._admit_txns(operation, call, request)]
-        self._propose_admitted(operation, admitted)
-
-    def _admit_txns(self, operation: str, call: Call, request: Any) -> bool:
-        """Return True if the request can be proposed at once. Otherwise fail it, or measure and propose it later."""
-        txns = txns_of(request)
-        if not txns:
-            return True
-        is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
-        return self._writes.admit(call, txns, is_costly, partial(self._propose_admitted, operation, [(call, request)]))
-
-    def _propose_admitted(self, operation: str, admitted: list[tuple[Call, Any]]) -> None:
-        proposals: list[Proposal] = []
-        for call, request in admitted:
-            try:
-                proposals += self._build_proposals(operation, call, request)
-            except KvError as error:
-                call.fail(error)
-        if proposals:
-            self._server.propose(proposals)
-
-    def _build_proposals(self, operation: str, call: Call, request: Any) -> list[Proposal]:
-        """Return what a request puts into the log. Raises KvError."""
-        server = self._server
-        who = server.auth.identify(call) if server.store.auth.enabled else NOBODY
-        request_id = request_id_of(call)
-        done = partial(self._writes.respond, call)
-        is_ack = operation == "complete_many" and request.is_ack
-        if is_ack and server.features.poll(BATCHED_ACKS):
-            return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
-        if operation == "retry":
-            check_redeliverable(server.store, who, request.id)
-
-        commands = _commands_of(operation, request)
-        if server.store.feature_level < schema.LEVEL_TASK_INDEX:
-            for command in commands:
-                check_early(server.store, server.tasks.ledger, command, who)
-        if operation != "complete_many":
-            raw = commands[0].SerializeToString()
-            tag = idempotency_tag_of(call, operation.encode(), call.request)
-            return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
-
-        # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
-        # the attempts' fencing tokens already make retries safe.
-        answer = Completions(len(commands), done).answer
-        proposals = []
-        for position, command in enumerate(commands):
-            raw = command.SerializeToString()
-            proposals.append(Proposal(Op.TASK, raw, partial(answer, position), who.user, who.revision, request_id))
-        return proposals
-
-    # -- queries -------------------------------------------------------------------------------------
 
     def add_method(
         self, rpc: RpcServer, method: str, message: Any, handler: Callable[[Call, Any], Coroutine[Any, Any, None]]
@@ -216,13 +79,22 @@ class TaskService:
 
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
-    def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
-        check(refuse_reading_task(self._server.store.auth, who, status.task, self._server.store))
-        if status.is_pruned:
-            raise PRUNED.fresh()
-
     def reply(self, call: Call, response: Message) -> None:
         call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            self._workers.tick(loop.time())
+            if self._server.node.fitness.condition is Condition.STALLED:
+                # A stalled member would not see the tasks finish, so respond to all waiting calls now. When the clients
+                # call again, they are sent to other members.
+                self._waiters.release(before=loop.time())
+            else:
+                self._waiters.release(before=loop.time() - WAIT_SECONDS)
+
+    # Queries
 
     async def _get(self, call: Call, request: pb.TaskGetRequest) -> None:
         await self._server.linearizable()
@@ -237,14 +109,17 @@ class TaskService:
             raise NO_TASK.fresh()
         self._check_readable(login.identity(), status)
 
-        if status.state in _FINISHED_STATES or not request.wait:
+        if status.state in FINISHED_STATES or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
-        elif self._waiter_count >= WAITING_MAX:
+        elif self._waiters.count >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         else:
-            waiter = Waiter(call, login, asyncio.get_running_loop().time())
-            self._waiting.setdefault(request.id, []).append(waiter)
-            self._waiter_count += 1
+            self._waiters.add(request.id, call, login)
+
+    def _check_readable(self, who: Identity, status: pb.TaskStatus) -> None:
+        check(refuse_reading_task(self._server.store.auth, who, status.task, self._server.store))
+        if status.is_pruned:
+            raise PRUNED.fresh()
 
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
         await self._server.linearizable()
@@ -252,14 +127,11 @@ class TaskService:
         rows = TaskRows(store)
         request.id = id_to_read(store, self._server.auth.identify(call), request.id)
         journal = read_head(rows, request.id)
-        # The task is read only to tell a missing task from a missing journal, or to check permissions.
-        if journal is None or store.auth.enabled:
-            queue = queue_of(rows, request.id)
-            if queue is None:
-                raise NO_TASK.fresh()
-            check(refuse_reading_queue(store.auth, self._server.auth.identify(call), queue))
         if journal is None:
+            self._check_task_visible(call, rows, request.id)  # its errors take precedence
             raise no_journal(rows, request.id).fresh()
+        if store.auth.enabled:
+            self._check_task_visible(call, rows, request.id)
 
         has_newer_entries = request.after < journal.last
         entries = read_entries(rows, journal.serial, request.after, PAGE_BYTES) if has_newer_entries else []
@@ -272,6 +144,13 @@ class TaskService:
             offset_ms=read_offset(store) // MILLISECOND,
         )
         self.reply(call, response)
+
+    def _check_task_visible(self, call: Call, rows: TaskRows, task_id: str) -> None:
+        """Raise KvError if the task does not exist, or if the caller may not read its queue."""
+        queue = queue_of(rows, task_id)
+        if queue is None:
+            raise NO_TASK.fresh()
+        check(refuse_reading_queue(self._server.store.auth, self._server.auth.identify(call), queue))
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
         self.reply(call, await self._lists.tasks(call, request))
@@ -312,82 +191,6 @@ class TaskService:
             names.intersection_update(request.names)
         visible = [name for name in sorted(names) if refuse_reading_queue(table, who, name) is None]
         self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in visible]))
-
-    # -- notifying calls that wait -------------------------------------------------------------------
-
-    def _on_events(self, events: TaskEvents) -> None:
-        if self._waiting:
-            for id_ in events.ended:
-                if id_ in self._waiting:
-                    self._respond_to(self._take_waiters(id_), read_status(self._server.store, id_))
-
-    def _take_waiters(self, id_: str) -> list[Waiter]:
-        waiters = self._waiting.pop(id_)
-        self._waiter_count -= len(waiters)
-        return waiters
-
-    def _respond_to(self, waiters: list[Waiter], status: pb.TaskStatus | None) -> None:
-        """Respond to calls that wait for a task.
-
-        Permissions are checked again, because they may have changed, or the id may belong to another task by now.
-        """
-        if status is None:
-            _fail_all([waiter.call for waiter in waiters], NO_TASK)
-            return
-        header = self._server.header(self._server.store.current_revision)
-        response = header + pb.TaskGetResponse(status=status).SerializeToString()
-        for call, login, _ in waiters:
-            try:
-                self._check_readable(login.identity(), status)
-            except KvError as error:
-                call.fail(error)
-            else:
-                call.reply(response)
-
-    def _on_snapshot_installed(self) -> None:
-        """After a snapshot has replaced the state, respond to the calls whose tasks have finished in it.
-
-        Installing a snapshot produces no task events.
-        """
-        for id_ in list(self._waiting):
-            status = read_status(self._server.store, id_)
-            if status is None or status.state in _FINISHED_STATES:
-                self._respond_to(self._take_waiters(id_), status)
-
-    async def run(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            await asyncio.sleep(TICK_SECONDS)
-            self._workers.tick(loop.time())
-            if self._server.node.fitness.condition is Condition.STALLED:
-                # A stalled member would not see the tasks finish, so respond to all waiting calls now. When the clients
-                # call again, they are sent to other members.
-                self._release_waiters(loop.time())
-            else:
-                self._release_waiters(loop.time() - WAIT_SECONDS)
-
-    def _release_waiters(self, before: float) -> None:
-        """Send the current status to the calls that began to wait before this time, and drop the cancelled calls."""
-        for id_, waiters in list(self._waiting.items()):
-            overdue = [waiter for waiter in waiters if waiter.since < before]
-            if overdue:
-                self._respond_to(overdue, read_status(self._server.store, id_))
-            waiters[:] = [waiter for waiter in waiters if waiter.since >= before and not waiter.call.cancelled]
-            if not waiters:
-                del self._waiting[id_]
-        self._waiter_count = sum(map(len, self._waiting.values()))
-
-
-def _commands_of(operation: str, request: Any) -> list[pb.TaskCommand]:
-    """Return the commands that a request puts into the log."""
-    if isinstance(request, pb.TaskCompleteManyRequest):
-        return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
-    return [pb.TaskCommand(**{operation: request})]
-
-
-def _fail_all(calls: list[Call], error: KvError) -> None:
-    for call in calls:
-        call.fail(error)
 
 
 def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:

@@ -9,7 +9,7 @@ from kvstore.errors import KvError
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
-from kvstore.services.topics.dispatch import Dispatcher, Shared
+from kvstore.services.topics.dispatch import Dispatcher, DispatcherRegistry
 from kvstore.state.queue_commands import TaskEvents
 from kvstore.state.topics.gaps import row_after
 
@@ -26,7 +26,7 @@ class Dispatchers:
 
     def __init__(self, server: KvServer, background: Background) -> None:
         self._server = server
-        self._shared = Shared(server)
+        self._registry = DispatcherRegistry(server)
         self._leads = False  # whether this member was the leader at the last `_start_and_stop`
         # By queue: the subscription's id and the asyncio task of its dispatcher.
         self._dispatchers: dict[str, tuple[int, asyncio.Task[None]]] = {}
@@ -36,7 +36,7 @@ class Dispatchers:
     async def run(self) -> None:
         while True:
             self._start_and_stop()
-            for dispatcher in self._shared.waiting_for_room.values():
+            for dispatcher in self._registry.waiting_for_room.values():
                 dispatcher.wake_if_room_or_stalled()
             await asyncio.sleep(POLL_SECONDS)
 
@@ -56,7 +56,7 @@ class Dispatchers:
                 self._start(queue, subscription.id)
             else:
                 self._stop(queue)
-        self._shared.dispatcher_count = len(self._dispatchers)
+        self._registry.dispatcher_count = len(self._dispatchers)
 
     def _start(self, queue: str, subscription_id: int) -> None:
         """Start a dispatcher, unless one is running for this version of the subscription."""
@@ -76,13 +76,13 @@ class Dispatchers:
         if self._dispatchers or self._server.tasks.ledger.subscriptions:
             self._start_and_stop()
         # Wake the dispatchers whose full queues have changed, and those that wait for a certain message to finish.
-        if self._shared.waiting_for_room:
+        if self._registry.waiting_for_room:
             for queue in events.queues:
-                if queue in self._shared.waiting_for_room:
-                    self._shared.waiting_for_room[queue].wake_if_room()
-        if self._shared.awaited_messages:
-            for message_id in self._shared.awaited_messages.keys() & events.ended:
-                self._shared.awaited_messages[message_id].set()
+                if queue in self._registry.waiting_for_room:
+                    self._registry.waiting_for_room[queue].wake_if_room()
+        if self._registry.awaited_messages:
+            for message_id in self._registry.awaited_messages.keys() & events.ended:
+                self._registry.awaited_messages[message_id].set()
 
     async def _dispatch(self, queue: str, subscription_id: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
@@ -99,7 +99,7 @@ class Dispatchers:
                 # If the history has been pruned beyond the offset, move the offset first.
                 if retention.is_behind(subscription):
                     await retention.catch_up(queue)
-                await Dispatcher(self._shared, queue, subscription).run()
+                await Dispatcher(self._registry, queue, subscription).run()
             except* KvError as errors:
                 reason = str(errors.exceptions[0])
                 log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)

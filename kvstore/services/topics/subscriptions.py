@@ -36,7 +36,7 @@ from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request, check_name, check_size
-from kvstore.services.tasks.old_levels import check_early
+from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics import messages
 from kvstore.services.topics.lag import LagMeter
@@ -138,7 +138,7 @@ class SubscriptionService:
                 self._fill_in_omitted(request)
 
         command = TaskCommand(set_subscription=request)
-        check_early(server.store, server.tasks.ledger, command, self._server.auth.identify(call))
+        check_for_old_levels(server.store, server.tasks.ledger, command, self._server.auth.identify(call))
         text = warning_for(server.store, request, self._existing(requested.name))
         warning = pb.TaskSetSubscriptionResponse(warning=text).SerializeToString()
         [result] = await self._propose(call, command)

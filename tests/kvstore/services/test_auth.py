@@ -28,7 +28,7 @@ from kvstore.server import auth as auth_module
 from kvstore.server import passwords as passwords_module
 from kvstore.server.auth import Auth
 from kvstore.server.passwords import Passwords
-from kvstore.services.kv import LONG_READS_MAX
+from kvstore.services.long_reads import LONG_READS_MAX
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 
@@ -222,7 +222,7 @@ async def revoke(peer: Peer) -> None:
 
 async def test_queued_read_is_authorized_when_it_runs(peer: Peer) -> None:
     ann = (("token", await peer.log_in("ann")),)
-    semaphore = peer.member._services.kv._long_reads
+    semaphore = peer.member._services.kv._reads._long_reads._slots
     for _ in range(LONG_READS_MAX):
         await semaphore.acquire()
     get = pb.TxnRequest(success=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))])

@@ -21,7 +21,8 @@ from kvstore.pb.history_pb2 import (
 )
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.rpc import make_channel
-from kvstore.services.history import service
+from kvstore.services.history import heartbeats
+from kvstore.services.history.follow import follow
 from kvstore.state.cluster.members import Member
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.stubs import Peer, refused
@@ -103,7 +104,7 @@ async def test_read_returns_the_changes_between_two_times(peer: Peer) -> None:
 async def test_follow_sends_past_changes_then_live_changes_and_heartbeats(
     peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "HEARTBEAT_SECONDS", 0.05)
+    monkeypatch.setattr(heartbeats, "HEARTBEAT_SECONDS", 0.05)
     stream = aiter(peer.history.Follow(FollowRequest(from_revision=5, kind=Change.PUT, **EVERYTHING)))
 
     async def until(wanted: Any) -> list[FollowResponse]:
@@ -129,7 +130,7 @@ async def test_follow_sends_accumulated_changes_in_one_response(peer: Peer) -> N
     """With one response per write, a reader that is no faster than the writer would never catch up."""
     sizes: list[int] = []
     is_live = False
-    async for answer in service.follow(peer.server.hub, FollowRequest(**EVERYTHING)):
+    async for answer in follow(peer.server.hub, FollowRequest(**EVERYTHING)):
         if answer.caught_up:
             is_live = True
             await peer.put(b"one")
@@ -146,7 +147,7 @@ async def test_follow_continues_when_a_compaction_overtakes_it(peer: Peer) -> No
     """The client reads so slowly that the underlying watch loses revisions to a compaction."""
     found: list[int] = []
     request = FollowRequest(**EVERYTHING)
-    async for answer in service.follow(peer.server.hub, request):
+    async for answer in follow(peer.server.hub, request):
         found += [change.event.kv.mod_revision for change in answer.changes]
         if answer.caught_up:
             await peer.put(b"small")

@@ -18,7 +18,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import LeaseStub, WatchStub
 from kvstore.rpc import FRONTS, ServerOptions, make_channel, make_server
 from kvstore.rpc.server.local import Origin
-from kvstore.services import kv
+from kvstore.services import long_reads
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
 from tests.kvstore.services.stubs import Peer, refused
@@ -71,7 +71,7 @@ async def member(tmp_path: Path, front: str, monkeypatch: pytest.MonkeyPatch) ->
     budget = running.server.store.responses
     budget.limit = LIMIT
     monkeypatch.setattr(fake, "make_server", partial(make_server, ServerOptions(responses=budget)))
-    monkeypatch.setattr(kv, "MEMORY_WAIT_SECONDS", 600)
+    monkeypatch.setattr(long_reads, "MEMORY_WAIT_SECONDS", 600)
     async with running, make_channel(running.url) as channel:
         made = Member(running, budget, channel)
         for number in range(10):
@@ -108,7 +108,7 @@ async def test_a_large_read_waits_for_memory_while_small_requests_go_on(member: 
 
 
 async def test_wait_for_response_memory_times_out(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kv, "MEMORY_WAIT_SECONDS", 0)
+    monkeypatch.setattr(long_reads, "MEMORY_WAIT_SECONDS", 0)
     others = Reservation(member.budget)
     others.add(LIMIT)
     assert await refused(member.peer.kv.Range(THREE)) == errors.RESPONSE_MEMORY_FULL

@@ -19,8 +19,8 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.services.tasks.checks import check_submit
-from kvstore.services.tasks.old_levels import check_early
+from kvstore.services.tasks.old_levels import check_for_old_levels
+from kvstore.services.tasks.write_requests import prepare_submit
 from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
 from kvstore.state.tasks.commands.submission import GROUP_TAKEN
 from kvstore.state.tasks.reads import list_tasks
@@ -58,7 +58,7 @@ def rows(cluster: Cluster) -> set[bytes]:
 
 async def send(cluster: Cluster, offset: int) -> TaskSubmitResponse:
     request = TaskSubmitRequest(tasks=GROUP[offset : offset + 2], part=GroupPart(group="t", offset=offset))
-    check_submit(128, request)
+    prepare_submit(128, request)
     result = await cluster.ask(submit=request)
     if isinstance(result, KvError):
         raise result
@@ -79,7 +79,7 @@ async def test_batch_with_known_and_new_ids_is_refused_below_the_feature_level(o
     await old.submit(*tasks("a"))
     command = TaskCommand(submit=TaskSubmitRequest(tasks=tasks("ab")))
     with pytest.raises(KvError, match="until all members are upgraded"):
-        check_early(old.state.store, old.state.applier.tasks.ledger, command, NOBODY)
+        check_for_old_levels(old.state.store, old.state.applier.tasks.ledger, command, NOBODY)
     assert (await old.submit(*tasks("ab"))).repeated, "apply must agree with members of the earlier version"
 
 
@@ -189,4 +189,4 @@ async def test_a_group_fails_if_an_id_is_taken_after_its_part_was_stored(cluster
 async def test_task_in_a_multipart_group_cannot_have_a_unique_key() -> None:
     request = TaskSubmitRequest(tasks=tasks("a", unique_key="k"), part=GroupPart(group="t", offset=2))
     with pytest.raises(KvError, match="unique key"):
-        check_submit(128, request)
+        prepare_submit(128, request)

@@ -16,7 +16,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
-from kvstore.services.tasks.checks import check_submit
+from kvstore.services.tasks.write_requests import prepare_submit
 from kvstore.state.tasks.commands import clearing
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.state.support import State, entry, state_hash
@@ -37,7 +37,7 @@ def submission(rng: Random) -> TaskSubmitRequest:
             for task in request.tasks[1:]:
                 task.then = tasks[0].id
         try:
-            check_submit(128, request)
+            prepare_submit(128, request)
         except KvError:
             continue
         return request

@@ -11,7 +11,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke, Request
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
 from kvstore.server.members.level_needs import needed_level
-from kvstore.services.tasks.checks import fill_in
+from kvstore.services.tasks.new_tasks import prepare_tasks
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.commands.deletion import NOT_DISMISSIBLE
 from kvstore.state.tasks.commands.submission import REPLACED_MAX
@@ -162,7 +162,7 @@ async def test_new_failure_options_have_no_effect_below_their_feature_level(clus
 )
 def test_invalid_failure_and_deadline_options_are_refused(options, text: str) -> None:
     with pytest.raises(KvError, match=text):
-        fill_in([Task(**options)])
+        prepare_tasks([Task(**options)])
 
 
 @pytest.mark.parametrize("outcome", ["complete", "fail"])

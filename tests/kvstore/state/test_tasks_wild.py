@@ -12,7 +12,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, WAITING, Task
-from kvstore.services.tasks.checks import fill_in
+from kvstore.services.tasks.new_tasks import prepare_tasks
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.totals import count_totals
@@ -38,7 +38,7 @@ def some_tasks(rng):
         chosen = [{name: rng.choice(of) for name, of in OPTIONS.items() if rng.random() < 0.3} for _ in range(2)]
         tasks = [Task(id=rng.choice(IDS), queue="q", **options) for options in chosen[rng.randrange(2) :]]
         try:
-            fill_in(tasks)
+            prepare_tasks(tasks)
         except KvError:
             continue
         return tasks

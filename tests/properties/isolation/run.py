@@ -81,7 +81,7 @@ def _patched(seed: int) -> Iterator[None]:
     """
     rng = random.Random(f"secrets {seed}")
     with (
-        patch("kvstore.services.tasks.checks.new_id", lambda: rng.randbytes(16).hex()),
+        patch("kvstore.services.tasks.new_tasks.new_id", lambda: rng.randbytes(16).hex()),
         patch("secrets.randbits", rng.getrandbits),
         patch("secrets.token_bytes", rng.randbytes),
         patch("kvstore.server.requests.linger.WAIT_SECONDS", 0),

@@ -10,7 +10,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.tasks_pb2 import RUNNING, Task, TaskCommand, TaskSetScheduleResponse
-from kvstore.services.tasks.old_levels import check_early
+from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.state.receipts import OPAQUE
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.rows import TaskRows
@@ -192,9 +192,11 @@ async def test_root_takes_no_schedule_away_from_its_team(runs):
 async def test_a_name_that_another_team_has_is_refused_for_the_feature_level(runs):
     await set_nightly(runs, "owner", "q")
     command = TaskCommand(set_schedule={"schedule": {"name": "nightly", "task": {"queue": "other"}}})
-    check_early(runs.store, runs.ledger, command, Identity("worker", runs.store.auth.revision))  # apply denies it
+    check_for_old_levels(
+        runs.store, runs.ledger, command, Identity("worker", runs.store.auth.revision)
+    )  # apply denies it
     with pytest.raises(KvError, match=r"feature level 7.*--hold-feature-level"):
-        check_early(runs.store, runs.ledger, command, Identity("stranger", runs.store.auth.revision))
+        check_for_old_levels(runs.store, runs.ledger, command, Identity("stranger", runs.store.auth.revision))
 
 
 @pytest.mark.parametrize("stores_ids", [False, True])

@@ -10,7 +10,7 @@ from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand
-from kvstore.services.tasks.checks import fill_in
+from kvstore.services.tasks.new_tasks import prepare_tasks
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.tables import journals
 from tests.kvstore.state.task_support import WORKER, ack
@@ -34,7 +34,7 @@ def some_task(rng):
         options = {name: rng.choice(of) for name, of in OPTIONS.items() if rng.random() < 0.1}
         task = Task(id=rng.choice(IDS), queue="q", is_workflow=rng.random() < 0.9, **options)
         with suppress(KvError):
-            fill_in([task])
+            prepare_tasks([task])
             return task
 
 

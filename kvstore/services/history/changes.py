@@ -1,0 +1,95 @@
+"""The streams of changes: Read ends at a revision, and Follow goes on with each new change.
+
+`parts` are the key intervals that the user may read. In a request, a revision or a time of 0 is one that is not given.
+A response has a warning if pruning or a restore from a backup has removed changes that the client asks for.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
+
+from kvstore.mvcc.history.changes import Bounds, read_history
+from kvstore.mvcc.history.records import (
+    pruned_warning,
+    revision_at,
+    revision_since,
+    skipped_warning,
+    snapshot_warning,
+)
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.watch import EMPTY_RANGE
+from kvstore.pb import history_pb2 as pb
+from kvstore.server.server import KvServer
+from kvstore.services.history.follow import follow
+from kvstore.services.history.heartbeats import with_heartbeats
+from kvstore.services.history.requests import invalid_argument, is_empty_range
+
+
+async def read_changes(
+    server: KvServer, request: pb.ReadHistoryRequest, parts: list[Bounds]
+) -> AsyncGenerator[pb.ReadHistoryResponse, None]:
+    """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
+    store = server.store
+    header = server.header_message(store.current_revision)
+    _resolve_end(store, request)
+    # `after` is the last change that the client received before it had to reconnect.
+    resumed_after = 0 if request.backwards else request.after.revision
+    restore_warning = _resolve_start(store, request, resumed_after)
+
+    make_response = partial(pb.ReadHistoryResponse, header=header, last_revision=request.to_revision)
+    if restore_warning:
+        yield make_response(warning=restore_warning)
+
+    first_revision = max(request.from_revision, resumed_after)
+    ends_with_changes = False
+    async with aclosing(with_heartbeats(read_history(store, request, parts))) as batches:
+        async for changes in batches:  # None is a heartbeat
+            ends_with_changes = bool(changes)
+            yield make_response(changes=changes or (), warning=pruned_warning(store, first_revision, parts))
+    # Pruning may be the reason why nothing more was found, and the client must then be told.
+    if not ends_with_changes:
+        warning = pruned_warning(store, first_revision, parts)
+        if warning:
+            yield make_response(warning=warning)
+
+
+async def follow_changes(
+    server: KvServer, request: pb.FollowRequest, parts: list[Bounds]
+) -> AsyncGenerator[pb.FollowResponse, None]:
+    """Stream the changes from a revision or a time on, until cancelled."""
+    store = server.store
+    restore_warning = _resolve_start(store, request, resumed_after=0)
+    if is_empty_range(request.key, request.range_end):
+        raise invalid_argument(EMPTY_RANGE)
+
+    if restore_warning:
+        yield pb.FollowResponse(header=server.header_message(store.current_revision), warning=restore_warning)
+    async with aclosing(with_heartbeats(follow(server.hub, request, parts))) as responses:
+        async for update in responses:
+            response = update or pb.FollowResponse()  # a heartbeat is an empty response
+            response.header.CopyFrom(server.header_message(store.current_revision))
+            yield response
+
+
+def _resolve_start(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest, resumed_after: int) -> str:
+    """Raise the request's `from_revision` to its `from_time`. Return a warning about a restore, or ""."""
+    # The warnings are about the start as the client has given it.
+    last_seen = max(request.from_revision - 1, resumed_after)
+    first_to_read = max(request.from_revision, resumed_after)  # a client may resume in the middle of a revision
+    warning = skipped_warning(store, last_seen)
+    if not warning:
+        warning = snapshot_warning(store, first_to_read, request.from_time, request.user)
+
+    if request.from_time:
+        request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
+    return warning
+
+
+def _resolve_end(store: MvccStore, request: pb.ReadHistoryRequest) -> None:
+    """Set the request's `to_revision` to the last revision to read."""
+    last_revision = store.current_revision
+    if request.to_revision > 0:
+        last_revision = min(last_revision, request.to_revision)
+    if request.to_time:
+        last_revision = min(last_revision, revision_at(store, request.to_time))
+    request.to_revision = last_revision

@@ -1,0 +1,147 @@
+"""The queries about leases: the time to live of one lease, and the list of all.
+
+A user may learn about a lease only what it may read of the lease's keys. So etcd's LeaseLeases is refused if any lease
+has a forbidden key, whereas Keys.Leases leaves such leases out.
+
+As in etcd, a time-to-live request for a missing lease is not an error, and gets -1.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, Final, final
+
+from kvstore.auth.table import Identity
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import field
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import ReadView
+from kvstore.pb.rpc_pb2 import (
+    LeaseLeasesRequest,
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+)
+from kvstore.rpc.server.base import Call
+from kvstore.server.background import Background
+from kvstore.server.replica import try_linearizable
+from kvstore.server.server import KvServer
+from kvstore.services.calls import fail_on_error, parsed
+from kvstore.services.permissions import check, check_leases
+from kvstore.state.tasks.admission.permissions import refuse_controlling_worker
+from raft.varint import varint
+
+LISTED_MAX: Final = 4000  # leases encoded in one step
+UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
+_LEASE_TAG: Final = b"\x12"  # the protobuf tag of LeaseLeasesResponse.leases
+_ID_TAG: Final = b"\x08"  # the protobuf tag of LeaseStatus.ID
+
+
+@final
+class LeaseQueries:
+    def __init__(self, server: KvServer, background: Background) -> None:
+        self._server = server
+        self._leases = server.leases
+        self._background = background
+
+    async def _respond_with(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
+        with fail_on_error(call, "lease call failed"):
+            body = await work
+            call.reply(self._server.header(self._server.store.current_revision) + body)
+
+    # The time to live
+
+    def time_to_live(self, calls: list[Call]) -> None:
+        for call, request in parsed(calls, LeaseTimeToLiveRequest.FromString):
+            self._background.start(self._respond_with(call, self._time_to_live(call, request.keys)))
+
+    async def _time_to_live(self, call: Call, with_keys: bool) -> bytes:
+        body = await self._leases.time_to_live(call.request)
+        if with_keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
+            await self._server.linearizable()
+        elif self._server.auth.is_on:
+            await self._server.auth.learn_permissions()
+        self._check_keys_readable(call, body)
+        return body
+
+    def _check_keys_readable(self, call: Call, response: bytes) -> None:
+        table = self._server.auth.table
+        if not table.enabled:
+            return
+        who = self._server.auth.identify(call)
+        check(table.refuse_user(who))
+        if not table.is_root(who.user):
+            for key in LeaseTimeToLiveResponse.FromString(response).keys:
+                check(table.refuse_read(who, key))
+
+    # The list
+
+    def list_(self, calls: list[Call], only_visible: bool = False) -> None:
+        for call, _ in parsed(calls, LeaseLeasesRequest.FromString):
+            self._background.start(self._respond_with(call, self._list(call, only_visible)))
+
+    async def _list(self, call: Call, only_visible: bool) -> bytes:
+        """List the leases that this member knows. As in etcd, this needs no quorum."""
+        if self._server.has_leader:  # another member may have acknowledged a grant or a revocation
+            await try_linearizable(self._server)
+        await self._leases.loaded()
+        ids = self._leases.lessor.ids()
+        if self._server.auth.is_on:
+            ids = await self._authorized_leases(call, ids, only_visible)
+        return await _encode_list(ids)
+
+    async def _authorized_leases(self, call: Call, ids: list[int], only_visible: bool) -> list[int]:
+        with self._server.store.view() as view:
+            who = self._server.auth.identify(call)
+            if only_visible:
+                ids = await self._visible_leases(view, who, ids)
+                check(view.auth.refuse_user(who))
+            else:
+                await check_leases(view, who, ids, write=False)
+        return ids
+
+    async def _visible_leases(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
+        """Return the leases whose keys the user may read, except those of other users' workers."""
+        check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
+        visible = []
+        budget = view.budget()
+        may_read_all = True
+        for id_ in ids:
+            if not await _may_read_lease(view, who, id_):
+                may_read_all = False
+            elif refuse_controlling_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
+                visible.append(id_)
+            await budget.pause_if_spent()
+        if may_read_all:
+            return visible  # this user could list all leases through etcd's LeaseLeases anyway
+        return await self._drop_keyless(view, visible, budget)
+
+    async def _drop_keyless(self, view: ReadView, ids: list[int], budget: Budget) -> list[int]:
+        """Return the leases that have a key or a worker.
+
+        Any other lease may belong to any user, and whoever knows its id can revoke it.
+        """
+        workers = self._server.tasks.ledger.workers
+        in_use = []
+        for id_ in ids:
+            if id_ in workers or view.scan(*schema.leased_rows(id_)).first() is not None:
+                in_use.append(id_)
+            await budget.pause_if_spent()
+        return in_use
+
+
+async def _may_read_lease(view: ReadView, who: Identity, id_: int) -> bool:
+    try:
+        await check_leases(view, who, [id_], write=False)
+    except KvError:
+        return False
+    return True
+
+
+async def _encode_list(ids: list[int]) -> bytes:
+    """Encode a LeaseLeasesResponse in steps, since it may have a million leases."""
+    parts: list[bytes] = []
+    for start in range(0, len(ids), LISTED_MAX):
+        for id_ in ids[start : start + LISTED_MAX]:
+            parts.append(field(_LEASE_TAG, _ID_TAG + varint(id_ % UNSIGNED)))
+        await asyncio.sleep(0)
+    return b"".join(parts)

@@ -1,0 +1,210 @@
+"""The methods of kvstore.v1.Tasks that change something, and so go through the log.
+
+    calls -> parse and prepare -> storage quota -> cost of their txns -> proposals
+
+A call that fails a step gets its error, and the others go on. A request becomes one TaskCommand, except that
+CompleteMany becomes one for each of its attempts.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, final
+
+from kvstore.auth.table import NOBODY, Identity
+from kvstore.errors import Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import is_erased
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.tasks_pb2 import TaskState
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.members.features import BATCHED_ACKS, TASKS
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.server.tasks.cron import first_time
+from kvstore.services.calls import parsed
+from kvstore.services.tasks.checks import (
+    check_delete_schedule,
+    check_name,
+    check_set_queue,
+    check_task_reference,
+    prepare_fail,
+)
+from kvstore.services.tasks.completions import Completions
+from kvstore.services.tasks.new_tasks import prepare_schedule
+from kvstore.services.tasks.old_levels import check_for_old_levels
+from kvstore.services.tasks.space import admit_to_quota
+from kvstore.services.tasks.write_requests import prepare_complete, prepare_complete_many, prepare_submit, txns_of
+from kvstore.services.writes import Writes, request_id_of
+from kvstore.state.checks import check_txn
+from kvstore.state.command import Op
+from kvstore.state.tasks.admission.permissions import refuse_reading_task
+from kvstore.state.tasks.reads import read_status
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_offset
+from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
+from kvstore.state.tasks.timer_rows import MILLISECOND
+from kvstore.state.topics.gaps import GAP_SUB
+
+
+def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
+    def add(name: str, command_field: str, message: Any, prepare: Callable[[Any], None]) -> None:
+        method = ChangeMethod(server, writes, command_field, message.FromString, prepare)
+        rpc.add_calls(f"/kvstore.v1.Tasks/{name}", method.handle)
+
+    max_ops = server.config.max_txn_ops
+    add("Submit", "submit", pb.TaskSubmitRequest, partial(prepare_submit, max_ops))
+    add("Complete", "complete", pb.TaskCompleteRequest, partial(prepare_complete, max_ops))
+    add("CompleteMany", "complete", pb.TaskCompleteManyRequest, partial(prepare_complete_many, max_ops))
+    add("Fail", "fail", pb.TaskFailRequest, prepare_fail)
+    add("Cancel", "cancel", pb.TaskCancelRequest, check_task_reference)
+    add("Retry", "retry", pb.TaskRetryRequest, check_task_reference)
+    add("SetQueue", "set_queue", pb.TaskSetQueueRequest, lambda request: check_set_queue(server.tasks.ledger, request))
+    add("SetSchedule", "set_schedule", pb.TaskSetScheduleRequest, partial(_prepare_set_schedule, server))
+    add("DeleteSchedule", "delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule)
+
+
+@final
+class ChangeMethod:
+    def __init__(
+        self,
+        server: KvServer,
+        writes: Writes,
+        command_field: str,
+        parse: Callable[[bytes], Any],
+        prepare: Callable[[Any], None],
+    ) -> None:
+        self._server = server
+        self._writes = writes
+        self._command_field = command_field  # the field of TaskCommand that carries the request
+        self._parse = parse
+        self._prepare = prepare  # validates a request and fills in its defaults, or raises KvError
+
+    def handle(self, calls: list[Call]) -> None:
+        """Propose the calls, once all members are known to support tasks."""
+        features = self._server.features
+        is_at_newest_level = features.has_level
+        if is_at_newest_level:
+            self._admit(calls)
+        else:
+            features.when_enabled(TASKS, partial(self._admit, calls), partial(_fail_all, calls))
+
+    def _admit(self, calls: list[Call]) -> None:
+        valid = parsed(calls, self._parse, self._prepare)
+        fitting = admit_to_quota(self._server, valid, self._commands_of)
+        self._propose([(call, request) for call, request in fitting if self._admit_txns(call, request)])
+
+    def _admit_txns(self, call: Call, request: Any) -> bool:
+        """Return True if the request can be proposed at once. Otherwise fail it, or measure and propose it later."""
+        txns = txns_of(request)
+        if not txns:
+            return True
+        is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
+        return self._writes.admit(call, txns, is_costly, partial(self._propose, [(call, request)]))
+
+    def _commands_of(self, request: Any) -> list[pb.TaskCommand]:
+        if isinstance(request, pb.TaskCompleteManyRequest):
+            return [pb.TaskCommand(complete=attempt) for attempt in request.attempts]
+        return [pb.TaskCommand(**{self._command_field: request})]
+
+    def _propose(self, admitted: list[tuple[Call, Any]]) -> None:
+        server = self._server
+        proposals: list[Proposal] = []
+        for call, request in admitted:
+            try:
+                who = server.auth.identify(call) if server.store.auth.enabled else NOBODY
+                if isinstance(request, pb.TaskCompleteManyRequest):
+                    proposals += self._completion_proposals(call, request, who)
+                else:
+                    proposals.append(self._single_proposal(call, request, who))
+            except KvError as error:
+                call.fail(error)
+        if proposals:
+            server.propose(proposals)
+
+    def _single_proposal(self, call: Call, request: Any, who: Identity) -> Proposal:
+        store = self._server.store
+        request_id = request_id_of(call)
+        if self._command_field == "retry":
+            _check_redeliverable(store, who, request.id)
+        [command] = self._commands_of(request)
+        if store.feature_level < schema.LEVEL_TASK_INDEX:
+            check_for_old_levels(store, self._server.tasks.ledger, command, who)
+
+        done = partial(self._writes.respond, call)
+        tag = idempotency_tag_of(call, self._command_field.encode(), call.request)
+        return Proposal(Op.TASK, command.SerializeToString(), done, who.user, who.revision, request_id, tag)
+
+    def _completion_proposals(self, call: Call, request: pb.TaskCompleteManyRequest, who: Identity) -> list[Proposal]:
+        server = self._server
+        request_id = request_id_of(call)
+        done = partial(self._writes.respond, call)
+        # Plain acknowledgements stay one request, if all members are known to support that.
+        if request.is_ack and server.features.poll(BATCHED_ACKS):
+            return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
+
+        commands = self._commands_of(request)
+        if server.store.feature_level < schema.LEVEL_TASK_INDEX:
+            for command in commands:
+                check_for_old_levels(server.store, server.tasks.ledger, command, who)
+
+        # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
+        # the attempts' fencing tokens already make retries safe.
+        answer = Completions(len(commands), done).answer
+        proposals = []
+        for position, command in enumerate(commands):
+            raw = command.SerializeToString()
+            proposals.append(Proposal(Op.TASK, raw, partial(answer, position), who.user, who.revision, request_id))
+        return proposals
+
+
+def _fail_all(calls: list[Call], error: KvError) -> None:
+    for call in calls:
+        call.fail(error)
+
+
+def _prepare_set_schedule(server: KvServer, request: pb.TaskSetScheduleRequest) -> None:
+    """Validate the schedule and fill in the time of its next run. Raises KvError."""
+    schedule = request.schedule
+    prepare_schedule(schedule)
+    if request.owner:
+        check_name("the name of an app", request.owner)
+
+    replaced = _replaced_schedule(server.store, schedule)
+    now = server.log_time()
+    offset = read_offset(server.store)  # how far the log's time is ahead of the cluster's
+    schedule.next_ms = first_time(schedule, replaced, now // MILLISECOND, offset // MILLISECOND)
+
+
+def _replaced_schedule(store: MvccStore, schedule: pb.TaskSchedule) -> pb.TaskSchedule | None:
+    rows = TaskRows(store)
+    # A schedule whose name was taken is stored under its name and queue.
+    stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
+    if stored is None:
+        stored = read_schedule(rows, schedule.name)
+    is_of_other_queue = stored is not None and stored.task.queue != schedule.task.queue
+    if is_of_other_queue and store.auth.enabled:
+        return None  # the stored schedule may belong to another team
+    return stored
+
+
+def _check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
+    """Raise KvError for a dead letter whose message is gone."""
+    status = read_status(store, task_id)
+    if status is None or status.state != TaskState.FAILED:
+        return
+    offset = message_offset(task_id)
+    if offset is None or not is_subscription(status.task.queue):
+        return
+    revision, sub = offset
+    if sub == GAP_SUB:
+        return  # this dead letter reports a range of pruned messages, and has no message of its own
+    if refuse_reading_task(store.auth, who, status.task, store) is not None:
+        return  # leave this user to the permission check of apply, since the error below reveals something
+
+    event = store.get(schema.event_row(revision, sub))
+    if event is None or is_erased(event):
+        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the message was pruned or erased; discard its dead letter")

@@ -1,0 +1,98 @@
+"""Sends a worker the attempts that are assigned to it, no faster than it reads them.
+
+The outbox holds only fencing tokens. An attempt is looked up, checked against the user's permissions and encoded when
+it is sent. So a slow worker costs little memory, and never gets an attempt that has ended meanwhile.
+"""
+
+from collections import deque
+from typing import final
+
+from kvstore.auth.table import Identity
+from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.errors import PERMISSION_DENIED
+from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.server.server import KvServer
+from kvstore.services.tasks.attempt_encoder import AttemptEncoder
+from kvstore.services.tasks.subscription_notices import SubscriptionNotices
+from kvstore.services.tasks.worker_connection import WorkerConnection
+from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_taking_tasks
+from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.rows import TaskRows
+
+
+@final
+class Outbox:
+    def __init__(
+        self, server: KvServer, connection: WorkerConnection, notices: SubscriptionNotices, response_bytes: int
+    ) -> None:
+        self._server = server
+        self._connection = connection
+        self._notices = notices
+        self._response_bytes = response_bytes  # the size limit of a response; sending pauses while this much is unread
+        self._unsent_tokens: deque[int] = deque()
+        self.closes_when_empty = False
+
+    def clear(self) -> None:
+        self._unsent_tokens.clear()
+
+    def send_attempts(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
+        tokens = [delivery.number for delivery in deliveries]
+        self._unsent_tokens.extend(tokens)
+        # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
+        if len(self._unsent_tokens) > 2 * CAPACITY_MAX:
+            self._unsent_tokens = deque(
+                [token for token in self._unsent_tokens if token in self._server.tasks.ledger.running]
+            )
+        # The periodic refresh would miss a subscription that is created and deleted between two of its runs.
+        self._notices.refresh()
+        self.flush(encoder)
+
+    def flush(self, encoder: AttemptEncoder | None = None) -> None:
+        """Send one response if the stream has room. With `closes_when_empty`, close the stream after the last one."""
+        if self._unsent_tokens and self._connection.stream.queued_bytes < self._response_bytes:
+            self._send_next_response(encoder or AttemptEncoder(self._server.store, self._server.tasks))
+        if self.closes_when_empty and not self._unsent_tokens:
+            self._connection.stream.close()
+
+    def _send_next_response(self, encoder: AttemptEncoder) -> None:
+        store = self._server.store
+        worker = self._connection.worker
+        attempts = {} if worker is None else worker.attempts
+        who = self._connection.login.identity()  # this cannot fail, since a stream is closed when its login ends
+        queues = () if worker is None else worker.queues
+        ledger = self._server.tasks.ledger
+        if store.auth.enabled and refuse_taking_tasks(store.auth, who, queues, ledger) is not None:
+            # A subscription's keys have changed since the last periodic check.
+            self._connection.close(PERMISSION_DENIED, is_denied=True)
+            return
+
+        parts = [self._server.header(store.current_revision)]
+        cancelled: list[int] = []
+        size = 0
+        while self._unsent_tokens and size < self._response_bytes:
+            token = self._unsent_tokens.popleft()
+            delivery = attempts.get(token)
+            if delivery is None:  # the attempt has ended before it could be sent
+                continue
+            if store.auth.enabled and not self._may_receive(who, delivery):
+                self._connection.close(PERMISSION_DENIED, is_denied=True)
+                return
+            attempt = encoder.encode(delivery)
+            parts.append(attempt)
+            size += len(attempt)
+            if delivery.HasField("task") and delivery.task.is_cancelled:
+                cancelled.append(token)
+
+        if size:
+            self._connection.stream.send([b"".join(parts)])
+        if cancelled:  # the worker must get an attempt before its cancellation
+            self._connection.cancel(cancelled)
+
+    def _may_receive(self, who: Identity, delivery: Delivery) -> bool:
+        store = self._server.store
+        if refuse_taking_tasks(store.auth, who, [delivery.queue], self._server.tasks.ledger) is not None:
+            # The subscription now covers keys that this user may not read, so apply would refuse the completion.
+            return False
+        task_id = delivery.item
+        task = read_options(TaskRows(store), task_id)
+        return refuse_reading_task(store.auth, who, task, store) is None

@@ -1,0 +1,196 @@
+"""Handles one stream of Tasks.Work: registers its worker, and passes the worker's reports on.
+
+    the worker sends its lease, queues and capacity   ->  the registration is proposed
+    the registration is applied                       ->  the worker gets its current attempts, or an empty response
+
+A worker registers again on the same stream to change its queues or its capacity.
+"""
+
+from typing import final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.common import levels
+from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.errors import KvError
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.rpc.server.local import GATEWAY_ACCEPT
+from kvstore.server.members.features import TASKS
+from kvstore.server.requests.proposal import Proposal
+from kvstore.server.server import KvServer
+from kvstore.services.tasks.checks import bad_request, check_work
+from kvstore.services.tasks.new_tasks import DEFAULT_QUEUE
+from kvstore.services.tasks.old_levels import check_for_old_levels
+from kvstore.services.tasks.subscription_notices import SubscriptionNotices
+from kvstore.services.tasks.worker_connection import WorkerConnection
+from kvstore.services.tasks.worker_outbox import Outbox
+from kvstore.services.tasks.worker_reports import AttemptReports
+from kvstore.services.watch import MALFORMED_MESSAGE
+from kvstore.state.applier import Result
+from kvstore.state.command import Op
+
+
+@final
+class WorkerStream:
+    """While its registration is confirmed, the stream lists itself in `streams`, under its worker's id."""
+
+    def __init__(
+        self, server: KvServer, connection: WorkerConnection, streams: dict[int, "WorkerStream"], response_bytes: int
+    ) -> None:
+        self._server = server
+        self._streams = streams
+        self.connection = connection
+        self._reports = AttemptReports(server, connection)
+        self._notices = SubscriptionNotices(server, connection)
+        self.outbox = Outbox(server, connection, self._notices, response_bytes)
+
+        self._registration = pb.TaskWorkRequest()  # the worker's last registration
+        self._had_limited_queue = False  # whether a queue had a rate or concurrency limit at that registration
+
+        connection.on_close.append(self._on_close)
+
+    # Called by the RPC server
+
+    def received(self, messages: list[bytes]) -> None:
+        """Handle requests. A request with `is_beat` only reports on attempts. Any other also registers the worker."""
+        for message in messages:
+            try:
+                request = pb.TaskWorkRequest.FromString(message)
+            except DecodeError:
+                self.connection.close(MALFORMED_MESSAGE)
+                return
+            if request.beats:
+                self._reports.record_heartbeats(request.beats)
+            if request.stalled and self._server.store.feature_level >= levels.TRANSACTIONS:
+                self._reports.stop_run_timeouts(request.stalled[:CAPACITY_MAX])
+            if not request.is_beat:
+                self._register(request)
+            elif request.starting and self.connection.is_active:
+                distinct_tokens = list(dict.fromkeys(request.starting[:CAPACITY_MAX]))
+                self._reports.propose_starts(distinct_tokens)
+
+    def drained(self) -> None:
+        if self.connection.is_confirmed:
+            self.outbox.flush()
+
+    def half_closed(self) -> None:
+        """The worker is leaving: close the stream once its pending responses are sent.
+
+        A plain HTTP client ends its request before it reads, so a worker of the JSON gateway leaves by disconnecting.
+        """
+        if self.connection.worker_id and GATEWAY_ACCEPT in self.connection.stream.metadata:
+            return
+        self.outbox.closes_when_empty = True
+        if self.connection.is_confirmed or not self.connection.worker_id:
+            self.outbox.flush()
+
+    def closed(self) -> None:
+        self.connection.clean_up(is_denied=False)
+
+    # Registration
+
+    def _register(self, request: pb.TaskWorkRequest) -> None:
+        try:
+            if self.connection.worker_id and request.worker != self.connection.worker_id:
+                raise bad_request("a stream cannot change its worker")
+            check_work(request)
+        except KvError as error:
+            self.connection.close(error)
+            return
+
+        is_first_registration = not self.connection.worker_id
+        if is_first_registration and not request.queues:
+            request.queues.append(DEFAULT_QUEUE)
+        self.connection.worker_id = request.worker
+        # Only the registration itself goes into the log. The client must not set the fields that members set.
+        request.DiscardUnknownFields()
+        request.ClearField("beats")
+        request.ClearField("starting")
+        request.ClearField("stalled")
+        request.stream = self.connection.stream_id
+        request.is_closed = False
+        request.is_gone = False
+        self._registration = request
+        self._server.features.when_enabled(
+            TASKS, lambda: self._propose_registration(request), self._on_registration_result
+        )
+
+    def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
+        """Whether one of the worker's queues limits its rate or concurrency.
+
+        Such a worker must not prefetch, because prefetched tasks would start in bursts or use up the limit.
+        """
+        ledger = self._server.tasks.ledger
+        names = tuple(request.queues)
+        worker_id = self.connection.worker_id
+        if not names and worker_id in ledger.workers:  # a registration without queues keeps the earlier ones
+            names = ledger.workers[worker_id].queues
+        settings = [ledger.queues[name].row for name in names if name in ledger.queues]
+        return any(queue.rate or queue.concurrency for queue in settings)
+
+    def _propose_registration(self, request: pb.TaskWorkRequest) -> None:
+        if self.connection.is_closed:
+            return
+        command = pb.TaskCommand(work=request)
+        command.work.ClearField("prefetch")
+        self._had_limited_queue = self._has_limited_queue(request)
+        if self._had_limited_queue and request.prefetch < request.capacity:
+            command.work.capacity -= request.prefetch  # the capacity includes the tasks to prefetch
+
+        try:
+            who = self.connection.login.identity()
+            check_for_old_levels(self._server.store, self._server.tasks.ledger, command, who)
+        except KvError as error:
+            self._on_registration_result(error)
+            return
+        self.connection.is_proposed = True
+        self._server.propose(
+            [Proposal(Op.TASK, command.SerializeToString(), self._on_registration_result, who.user, who.revision)]
+        )
+
+    def _on_registration_result(self, result: Result) -> None:
+        """Close the stream after an error. After the first success, send the worker its current attempts."""
+        if isinstance(result, KvError):
+            self.connection.close(result)
+            return
+        self.connection.close_if_unauthorized()  # permissions may have changed in the same batch of entries
+        if self.connection.is_confirmed or self.connection.is_closed:
+            return
+
+        self.connection.is_confirmed = True
+        self._replace_previous_stream()
+        self._notices.refresh()
+        attempts = self.connection.attempts
+        if attempts:
+            self.outbox.send_attempts(list(attempts.values()))
+        else:  # the first response confirms the registration
+            body = pb.TaskWorkResponse(is_missing=self._notices.lacks_subscription()).SerializeToString()
+            self.connection.stream.send([self._server.header(self._server.store.current_revision) + body])
+            self.outbox.flush()
+
+    def _replace_previous_stream(self) -> None:
+        previous = self._streams.get(self.connection.worker_id)
+        self._streams[self.connection.worker_id] = self
+        if previous is not None:
+            previous.connection.stream.close()
+
+    def _on_close(self) -> None:
+        self.outbox.clear()
+        if self._streams.get(self.connection.worker_id) is self:
+            del self._streams[self.connection.worker_id]
+
+    # Periodic checks
+
+    def tick(self, now: float) -> None:
+        self.connection.close_if_unauthorized()  # a subscription's keys may have changed, and so the permissions needed
+        if self.connection.worker is None:  # its lease has expired, or it has connected to another member
+            self.connection.close(error=None)
+        if self.connection.is_closed:
+            return
+
+        self._notices.tick()
+        # A queue's limit was set or removed, which changes whether the worker may prefetch.
+        if self._registration.prefetch and self._had_limited_queue != self._has_limited_queue(self._registration):
+            self._propose_registration(self._registration)
+
+        self._reports.tick(now)

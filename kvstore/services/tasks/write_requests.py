@@ -1,0 +1,143 @@
+"""Prepares Submit, Complete and CompleteMany for the log. These requests may carry new tasks and a transaction on keys.
+
+A `prepare_` function validates a request and fills in its defaults, or raises KvError. `max_ops` is the member's limit
+on the operations of a transaction. The transaction is either etcd's `txn`, or `keys_txn`, which also supports TTLs.
+
+Repeated fields are copied with `[:]`, because a list is faster to iterate than protobuf's container.
+"""
+
+from typing import Any, Final
+
+from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.task_rules import (
+    DROPPED_MAX,
+    ERROR_LENGTH_MAX,
+    FUNCTION_BYTES_MAX,
+    STATUS_BYTES_MAX,
+    is_record,
+    shorten,
+)
+from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
+from kvstore.pb.tasks_pb2 import (
+    JournalEntry,
+    TaskCompleteManyRequest,
+    TaskCompleteRequest,
+    TaskSubmitRequest,
+)
+from kvstore.services.tasks.checks import ANY_ID_BYTES_MAX, bad_request, check_id, check_name, check_size
+from kvstore.services.tasks.new_tasks import prepare_tasks
+from kvstore.state.checks import check_all_ops, check_txn
+
+FOLLOW_UP_TASKS_MAX: Final = 10_000  # maximum number of follow-up tasks that one CompleteMany may submit
+
+
+def prepare_submit(max_ops: int, request: TaskSubmitRequest) -> None:
+    tasks = request.tasks[:]
+    # A later part of a large group may be empty: it asks the cluster to create the next stored tasks.
+    if not (tasks or request.part.offset):
+        raise bad_request("the request has no task; use KV.Txn to change only keys")
+    prepare_tasks(tasks)
+    _check_txn(max_ops, request)
+    if request.HasField("part"):
+        _check_part(request)
+
+
+def _check_txn(max_ops: int, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
+    if request.HasField("txn"):
+        if request.HasField("keys_txn"):
+            raise bad_request("give either txn or keys_txn")
+        check_txn(request.txn, max_ops)
+    elif request.HasField("keys_txn"):
+        check_txn(request.keys_txn, max_ops)
+
+
+def _check_part(request: TaskSubmitRequest) -> None:
+    """Validate one part of a group that is too large for one request. The first part has the offset 0."""
+    check_name("part.group", request.part.group)
+    members = list(request.tasks)
+    if not request.part.offset:
+        final = members.pop(0)
+        if not final.waits_for or final.then:
+            raise bad_request("the first part of a group must begin with its final task, which is in no other group")
+    if txns_of(request) or any(task.waits_for or task.unique_key for task in members):
+        raise bad_request("a part of a group cannot have a transaction, a unique key or another group's final task")
+
+
+def prepare_complete(max_ops: int, request: TaskCompleteRequest) -> None:
+    check_id(request.id)
+    if request.tasks:
+        prepare_tasks(request.tasks)
+    _check_txn(max_ops, request)
+    if request.HasField("checkpoint"):
+        _prepare_checkpoint(request)
+
+
+def _prepare_checkpoint(request: TaskCompleteRequest) -> None:
+    """Validate a checkpoint, which appends an entry to the journal of a workflow run, or drops entries."""
+    checkpoint = request.checkpoint
+    entry = request.checkpoint.entry
+    if not checkpoint.HasField("entry"):
+        if len(checkpoint.drop) > DROPPED_MAX or request.tasks or txns_of(request):
+            raise bad_request(f"a checkpoint without an entry can only drop up to {DROPPED_MAX} entries")
+        return
+
+    is_written_by_workers = is_record(entry)
+    if checkpoint.drop or not is_written_by_workers:
+        raise bad_request("a checkpoint can either drop entries, or append one of a kind that workers write")
+    if entry.kind == JournalEntry.CHILD and len(request.tasks) != 1:
+        raise bad_request("an entry of the kind CHILD needs exactly one task")
+    check_name("the key of a journal entry", entry.key)
+    check_size("the name of a journal entry", entry.name, FUNCTION_BYTES_MAX)
+    if checkpoint.is_status:
+        check_size("the status of a run", entry.data, STATUS_BYTES_MAX)
+    if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
+        raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
+
+    entry.DiscardUnknownFields()
+    entry.error = shorten(entry.error, ERROR_LENGTH_MAX)
+    entry.user = ""
+
+
+def prepare_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
+    attempts = request.attempts[:]
+    if not 0 < len(attempts) <= TASKS_MAX:
+        raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(attempts)}")
+    longest_id = max([attempt.id.encode() for attempt in attempts], key=len)
+    check_size("a task's id", longest_id, ANY_ID_BYTES_MAX)
+
+    # Most attempts have only a result, and need no further check.
+    writing_attempts: list[TaskCompleteRequest] = []
+    txns: list[AnyTxn] = []
+    for attempt in attempts:
+        if attempt.HasField("txn") or attempt.HasField("keys_txn"):
+            writing_attempts.append(attempt)
+            txns += txns_of(attempt)
+        elif attempt.tasks or attempt.HasField("checkpoint"):
+            writing_attempts.append(attempt)
+
+    check_all_ops(txns, max_ops)
+    if writing_attempts:
+        _check_batch_limits(writing_attempts)
+    if request.is_ack and (writing_attempts or any(attempt.result for attempt in attempts)):
+        raise bad_request("with is_ack, attempts cannot have a result, a transaction, tasks or a checkpoint")
+    for attempt in writing_attempts:
+        prepare_complete(max_ops, attempt)
+
+
+def _check_batch_limits(writing_attempts: list[TaskCompleteRequest]) -> None:
+    """Bound the work that one CompleteMany can cause."""
+    new_task_count = sum([len(attempt.tasks) for attempt in writing_attempts])
+    if new_task_count > FOLLOW_UP_TASKS_MAX:
+        raise bad_request(f"these attempts submit {new_task_count} tasks; at most {FOLLOW_UP_TASKS_MAX} are allowed")
+    if any(attempt.checkpoint.drop for attempt in writing_attempts):
+        raise bad_request("a checkpoint that drops entries needs a call of Complete to itself")
+
+
+def txns_of(request: Any) -> list[AnyTxn]:
+    """Return the transactions on keys that a task request carries."""
+    requests = [request]
+    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:
+        requests = [
+            attempt for attempt in request.attempts[:] if attempt.HasField("txn") or attempt.HasField("keys_txn")
+        ]
+    return [txn for txn in map(txn_of, requests) if txn is not None]
