@@ -64,7 +64,7 @@ async def fill(objects: int, folder: Path) -> None:
         await members.start()
     finally:
         await members.close()
-    with contextlib.closing(MvccStore.open(StateFolders(members.data_dir(0)).find())) as store:
+    with contextlib.closing(MvccStore.open(StateFolders(members.data_dir(0)).open_current())) as store:
         for first in range(0, objects, ENTRY_OBJECTS):
             end = min(first + ENTRY_OBJECTS, objects)
             sizes = {LARGE.key(number): LARGE_BYTES for number in range(first, end)}

@@ -30,7 +30,7 @@ MAP_LOCKED: Final = 0x2000  # Linux's value; Python does not name it
 
 async def fill(data_dir: Path, keys: Keys, count: int) -> None:
     """Adds keys to the store of a stopped member, as entries of plain puts would, and waits for the compactions."""
-    store = MvccStore.open(StateFolders(data_dir).find())
+    store = MvccStore.open(StateFolders(data_dir).open_current())
     index = store.applied_index
     term = store.applied_term
     author = encode_author(1, "")

@@ -103,10 +103,14 @@ BANS = [
         "bbolt is a library of its own: it knows pages, and nothing of etcd",
         allowed=("kvstore.backup.etcd.bbolt",),
     ),
-    Ban(
-        "kvstore/server/lessor.py",
-        banned("asyncio", "time", "random", "grpc", "kvstore.state", "kvstore.server"),
-        "the lessor is told the time, and says what is due",
+    *(
+        Ban(
+            f"kvstore/server/{name}.py",
+            banned("asyncio", "time", "random", "grpc", "kvstore.state", "kvstore.server"),
+            "the lessor is told the time, and says what is due",
+            allowed=("kvstore.server.lease_schedule", "kvstore.server.lease_wheel"),
+        )
+        for name in ("lessor", "lease_schedule", "lease_wheel")
     ),
     Ban(
         "kvstore/auth/",

@@ -32,9 +32,12 @@ def places() -> list[Place]:
             if "failpoints" not in text or "/pb/" in file.as_posix():
                 continue
             for node in ast.walk(ast.parse(text)):
-                if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in CALLS:
+                if not isinstance(node, ast.Call):
+                    continue
+                function = ast.unparse(node.func).removeprefix("failpoints.")
+                if function in CALLS:
                     name = node.args[0].value if node.args and isinstance(node.args[0], ast.Constant) else "?"
-                    found.append(Place(str(name), file.relative_to(ROOT).as_posix(), CALLS[node.func.id]))
+                    found.append(Place(str(name), file.relative_to(ROOT).as_posix(), CALLS[function]))
     return found
 
 

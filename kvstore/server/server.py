@@ -47,7 +47,7 @@ from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
-from kvstore.server.maintenance.corruption import Corruption
+from kvstore.server.maintenance.corruption import CorruptionMonitor
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.expiry import KeyExpiry
@@ -216,7 +216,7 @@ class KvServer:
         self.history = HistoryPruner(self, self.features)
         self.space = SpaceJobs(self, self.quota, self.history)
 
-        self.corruption = Corruption(self, calls, self.peers, self.alarms)
+        self.corruption = CorruptionMonitor(self, calls, self.peers, self.alarms)
         self.compactor = Compactor(member.store)
         self.defragmenter = Defragmenter(self, self.compactor)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
@@ -252,7 +252,7 @@ class KvServer:
             batcher.first_request = self.features.first_request
         self._rollback = RollbackGuard(self, self.peers, self.identity)
         if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
-            batcher.may_begin = self._rollback.may_propose
+            batcher.may_begin = self._rollback.check_before_first_proposal
         return batcher
 
     def _wake_node(self) -> None:
@@ -274,7 +274,7 @@ class KvServer:
 
     def _listen(self) -> None:
         """Subscribe to the store, the node and the transport."""
-        self.tasks.on_mark.append(self.corruption.tasks.marked)
+        self.tasks.on_mark.append(self.corruption.task_hashes.marked)
         self.store.on_swap.append(self._swapped)
         self.store.estimate_time = self.clocks.expiry_time
         self.catching_up = CatchUp(self, self.leader_calls, self.peers)
@@ -406,7 +406,7 @@ class KvServer:
         self._on_timer()
 
         await self.node.wait_applied(self._commit_at_start)
-        self.auth.forget()  # invalidate all tokens, including those that the log replay has reissued
+        self.auth.drop_simple_tokens()  # including those that the log replay has reissued
         await self.corruption.start(self._spawn)
         self._spawn(self._publish())
 
@@ -486,7 +486,7 @@ class KvServer:
 
     async def _watch_node(self) -> None:
         error = await self.node.wait_failed()
-        self.fail(self._rollback.stay_out(error) if isinstance(error, LostEntries) else error)
+        self.fail(self._rollback.mark_lost_entries(error) if isinstance(error, LostEntries) else error)
 
     def _on_timer(self) -> None:
         now = self.now()
@@ -495,7 +495,7 @@ class KvServer:
         self.peers.tick(now)
         if self.leads:
             self._timeout_advice.check(self.node.round_trip, now - self._leader_since)
-        self._rollback.check(self._batcher.sequence)
+        self._rollback.exit_if_boot_reused(self._batcher.sequence)
         self._timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_SECONDS, self._on_timer)
 
     async def _publish(self) -> None:

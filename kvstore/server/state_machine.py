@@ -160,7 +160,7 @@ class Machine(StateMachine):
         APPLIES.observe(self._now() - began)
         cpu_seconds = (self._cpu_clock() - cpu_before) / 1e9
         self._housekeeper.applied(entries, cpu_seconds)
-        self._snapshots.applied(self._applier.applied_index)
+        self._snapshots.discard_outdated_partial(self._applier.applied_index)
 
     async def take_snapshot(self) -> SnapshotReader:
         return await self._snapshots.take()

@@ -1,5 +1,8 @@
 """Which keys a request reads or writes, so that the audit rules can select requests by prefix.
 
+    PutRequest(key=b"a", prev_kv=True)   a write and a read of the key a
+    LockRequest(name=b"job")             a write of all keys under job/
+
 A queue or a subscription counts as the key that controls access to it.
 """
 
@@ -16,10 +19,11 @@ from kvstore.state.tasks.admission.permissions import permission_key
 # Only this many nested messages of one request are described, because more would block the event loop.
 MESSAGES_MAX: Final = 1000
 
-_READING_OPS: Final = ("Compare", "RangeRequest", "TimeToLiveRequest")
-_NAME_A_SUBSCRIPTION: Final = ("TaskDeleteSubscriptionRequest", "TaskSkipPrunedRequest", "TaskAddDeadLetterRequest")
+_READING_MESSAGES: Final = ("Compare", "RangeRequest", "TimeToLiveRequest")
+# The field `name` of these requests is the name of a subscription.
+_SUBSCRIPTION_REQUESTS: Final = ("TaskDeleteSubscriptionRequest", "TaskSkipPrunedRequest", "TaskAddDeadLetterRequest")
 # These requests may concern anything under a prefix, without naming it.
-_WHOLE_PREFIX: Final = {
+_PREFIX_BY_REQUEST: Final = {
     "TaskNamesRequest": QUEUE_KEYS,
     "TaskQueuesRequest": QUEUE_KEYS,
     "TaskSchedulesRequest": QUEUE_KEYS,
@@ -59,7 +63,7 @@ def accesses_of(message: Any, kind: str, subscriptions: Mapping[str, Subscriptio
             yield from subscribed_keys(subscriptions.get(SUBSCRIPTION_QUEUE + message.name))
         return
 
-    if message.DESCRIPTOR.name in _READING_OPS:
+    if message.DESCRIPTOR.name in _READING_MESSAGES:
         kind = "read"
     yield from _named_keys(message, kind)
     yield from _implied_by_type(message, kind)
@@ -79,21 +83,32 @@ def subscribed_keys(subscription: Subscription | None) -> Iterator[Access]:
 
 
 def _named_keys(message: Any, kind: str) -> Iterator[Access]:
-    """Yield the accesses for the fields `key` and `range_end`, or for the `name` of a lock or an election."""
-    key = getattr(message, "key", None) or getattr(message, "name", None)
-    end = getattr(message, "range_end", b"")
-    if not isinstance(key, bytes):  # the key is missing or empty; a `name` that is text names no key
-        if not end:
-            return
-        key = b""  # a range from the very first key
-    elif not hasattr(message, "key"):  # the name of a lock or an election stands for the keys under it
-        key += b"/"
-        end = _prefix_end(key)
-
-    yield _key_access(kind, key, end)
+    """Yield the access to the keys that the message names, and a read of them if the response has their values."""
+    access = _named_range(message, kind)
+    if access is None:
+        return
+    yield access
     returns_value = message.DESCRIPTOR.name == "IncrementRequest" or getattr(message, "prev_kv", False)
     if returns_value:
-        yield _key_access("read", key, end)
+        yield Access("read", access.low, access.high)
+
+
+def _named_range(message: Any, kind: str) -> Access | None:
+    """Return the access for the fields `key` and `range_end`, or for the `name` of a lock or an election."""
+    key = getattr(message, "key", None)
+    range_end = getattr(message, "range_end", b"")
+    if key and isinstance(key, bytes):
+        return _key_access(kind, key, range_end)
+
+    name = getattr(message, "name", None)
+    if isinstance(name, bytes):  # only locks and elections have names of this type
+        if key is None:
+            return _prefix_access(kind, name + b"/")  # the keys of all contenders
+        return _key_access(kind, name, range_end)  # a LeaderKey whose key is empty
+
+    if range_end:
+        return _key_access(kind, b"", range_end)  # a range from the very first key
+    return None
 
 
 def _implied_by_type(message: Any, kind: str) -> Iterator[Access]:
@@ -111,20 +126,23 @@ def _implied_by_type(message: Any, kind: str) -> Iterator[Access]:
         case "TaskQueuesRequest" if message.names:
             for queue in message.names[:MESSAGES_MAX]:
                 yield queue_access(kind, queue)
-        case name if name in _WHOLE_PREFIX:
-            yield _prefix_access(kind, _WHOLE_PREFIX[name])
-        case name if name in _NAME_A_SUBSCRIPTION:
+        case name if name in _PREFIX_BY_REQUEST:
+            yield _prefix_access(kind, _PREFIX_BY_REQUEST[name])
+        case name if name in _SUBSCRIPTION_REQUESTS:
             yield _key_access(kind, SUBSCRIPTION_KEYS + message.name.encode())
 
 
 def _named_queues(message: Any, kind: str) -> Iterator[Access]:
-    queues = [getattr(message, "queue", None)]
-    queues += getattr(message, "queues", ())[:MESSAGES_MAX]
-    for queue in queues:
-        if queue == "":  # without a name, a task goes to the default queue and a list covers all queues
-            yield _key_access(kind, permission_key(""), _prefix_end(QUEUE_KEYS))
-        elif isinstance(queue, str):
-            yield queue_access(kind, queue)
+    """Yield the accesses for the fields `queue` and `queues`."""
+    values = [getattr(message, "queue", None), *getattr(message, "queues", ())[:MESSAGES_MAX]]
+    names = [value for value in values if isinstance(value, str)]
+    for name in names:
+        # Without a name, a task goes to the default queue and a list covers all queues.
+        yield queue_access(kind, name) if name else _any_queue(kind)
+
+
+def _any_queue(kind: str) -> Access:
+    return _key_access(kind, permission_key(""), _prefix_end(QUEUE_KEYS))
 
 
 def _key_access(kind: str, key: bytes, range_end: bytes = b"") -> Access:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, final
 
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS
-from kvstore.server.audit.describe import kind_of, request_type
+from kvstore.server.audit.methods import kind_of, request_type
 from kvstore.settings.audit import AuditRule
 
 # This many bytes at the start of a response contain its header and, for a transaction, the field `succeeded`.
@@ -43,8 +43,8 @@ class MethodPolicy:
         self.kind = kind_of(path)  # "read", "write", "admin", "login" or "status"
         self.request_type = request_type(path)
 
-        # Whether a request may be logged even though it is not denied.
-        self.may_log_permitted = may_be_administrative(path) or _any_rule_logs(rules, self.kind)
+        # Whether a request can be logged only if it is denied.
+        self.logs_only_denials = not may_be_administrative(path) and not _any_rule_logs(rules, self.kind)
         self.looks_up_queues = _needs_queue_lookup(path, rules)
         self.logs_at_once = _must_log_at_once(path, self.kind)
         # A response to CompleteMany has an outcome for each attempt. Of other responses, HEAD_BYTES are enough.

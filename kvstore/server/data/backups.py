@@ -1,15 +1,15 @@
 """Takes complete backups of a running member (kvstore/backup/complete/archive.py).
 
-A backup is read from a frozen copy, in a thread. The frozen copy consists of hard links, so it takes disk space only as
-the store drops files that the frozen copy still has. Each link is therefore removed as soon as its file has been read,
-and a backup is abandoned if the disk gets full or its reader stalls.
+A backup is read in a thread from a *frozen copy*: a folder of hard links to the store's files. The links take no space
+at first, but they keep the files that the store deletes later on the disk. So each link is removed as soon as its file
+has been read, and a backup is abandoned if the disk gets full or its reader stalls.
 """
 
 import asyncio
 import shutil
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -47,7 +47,7 @@ class _FrozenCopy:
         self.header = header
         self.remaining = header.store_bytes  # the bytes that have not been read yet
         self.read_at = time.monotonic()
-        self.abandoned = ""  # why the backup was abandoned, or "" if it was not
+        self._stop_reason = ""  # set by `stop_reads`
 
     def encoded(self, key: bytes | None) -> Iterator[bytes]:
         """Yield the backup file. Blocks. Raises BackupError."""
@@ -60,11 +60,11 @@ class _FrozenCopy:
                     yield self._read(name, offset, min(codec.PIECE_BYTES, size - offset))
                 (self.folder / name).unlink(missing_ok=True)
             except OSError as error:
-                raise BackupError(self.abandoned or f"cannot read {name} of the store: {error.strerror}") from error
+                raise BackupError(self._stop_reason or f"cannot read {name} of the store: {error.strerror}") from error
 
     def _read(self, name: str, offset: int, size: int) -> bytes:
-        if self.abandoned:
-            raise BackupError(self.abandoned)
+        if self._stop_reason:
+            raise BackupError(self._stop_reason)
         # The file is reopened for each read: an open file would keep its disk space after the backup is abandoned.
         with (self.folder / name).open("rb") as file:
             file.seek(offset)
@@ -81,14 +81,38 @@ class _FrozenCopy:
             while time.monotonic() - self.read_at < STALL_SECONDS:
                 await asyncio.sleep(CHECK_SECONDS)
                 disk.check_room(self.folder, _FROZEN_COPY_BYTES)
-            await self.remove(f"the backup was abandoned, because nothing was read for {STALL_SECONDS:.0f} s")
+            self.stop_reads(f"the backup was abandoned, because nothing was read for {STALL_SECONDS:.0f} s")
         except BackupError as error:
-            await self.remove(f"the backup was abandoned: {error}")
-        log.warning("abandoned a backup", reason=self.abandoned)
+            self.stop_reads(f"the backup was abandoned: {error}")
+        await self.remove()
+        log.warning("abandoned a backup", reason=self._stop_reason)
 
-    async def remove(self, reason: str) -> None:
-        self.abandoned = self.abandoned or reason  # the first reason stays
+    def stop_reads(self, reason: str) -> None:
+        """Make all further reads fail with this reason, unless they have been stopped before."""
+        if not self._stop_reason:
+            self._stop_reason = reason
+
+    async def remove(self) -> None:
         await in_thread(lambda: shutil.rmtree(self.folder, ignore_errors=True))
+
+
+async def _read_ahead(frozen: _FrozenCopy) -> AsyncGenerator[tuple[bytes, int], None]:
+    """Yield (part, store bytes left to read). A thread makes the next part while the caller sends this one."""
+    loop = asyncio.get_running_loop()
+    parts = frozen.encoded(key=None)
+
+    def read_part() -> bytes | None:
+        return next(parts, None)
+
+    next_part = loop.run_in_executor(None, read_part)
+    try:
+        while (part := await next_part) is not None:
+            remaining = frozen.remaining  # taken now, because the next read lowers it
+            next_part = loop.run_in_executor(None, read_part)
+            yield part, remaining
+    finally:
+        # A read that is already running may outlive the frozen copy. That is safe, since it writes nothing.
+        next_part.cancel()
 
 
 @final
@@ -98,9 +122,9 @@ class Backups:
     def __init__(self, replica: Replica, snapshots: Snapshots) -> None:
         self._replica = replica
         self._snapshots = snapshots
-        self._running: set[object] = set()  # one token for each backup under way
+        self._running: set[object] = set()  # one slot for each backup under way
 
-    def keys(self) -> list[bytes]:
+    def decryption_keys(self) -> list[bytes]:
         """Read the keys in --backup-key-file. Raises BackupError."""
         return codec.read_keys(self._replica.config.backup_key_file)
 
@@ -111,45 +135,39 @@ class Backups:
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
         """Yield an unencrypted backup as (part, store bytes left to read) pairs. Raises KvError."""
         try:
-            async with self.frozen_copy() as frozen:
-                parts = frozen.encoded(key=None)
-
-                def read() -> asyncio.Future[bytes | None]:
-                    """Start making the next part in a thread. The result is None after the last part."""
-                    return asyncio.get_running_loop().run_in_executor(None, lambda: next(parts, None))
-
-                next_part = read()
-                try:
-                    while (part := await next_part) is not None:
-                        remaining = frozen.remaining
-                        next_part = read()  # the next part is made while this one is sent
-                        yield part, remaining
-                finally:
-                    # A read that is already running may outlive the frozen copy. That is safe, since it writes nothing.
-                    next_part.cancel()
+            async with self.frozen_copy() as frozen, aclosing(_read_ahead(frozen)) as parts:
+                async for part, remaining in parts:
+                    yield part, remaining
         except BackupError as error:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
     @asynccontextmanager
     async def frozen_copy(self, **labels: Any) -> AsyncIterator[_FrozenCopy]:
         """Yield a frozen copy of the current state, with `labels` in its header. Raises KvError, BackupError."""
+        with self._slot() as release_slot:
+            frozen = await self._take(labels)
+            guard = asyncio.create_task(frozen.guard())
+            # A stalled reader may never leave this block, so an abandoned backup releases its slot early.
+            guard.add_done_callback(lambda _: release_slot())
+            try:
+                yield frozen
+            finally:
+                guard.cancel()
+                frozen.stop_reads("the backup was cancelled")  # matters only if a thread is still reading
+                await frozen.remove()
+        log.info("took a backup", revision=frozen.header.revision, bytes=frozen.header.store_bytes)
+
+    @contextmanager
+    def _slot(self) -> Iterator[Callable[[], None]]:
+        """Hold one of the BACKUPS_MAX slots, and yield a function that releases it early. Raises BUSY."""
         if len(self._running) >= BACKUPS_MAX:
             raise BUSY.fresh()
         slot = object()
         self._running.add(slot)
         try:
-            frozen = await self._take(labels)
-            guard = asyncio.create_task(frozen.guard())
-            # A stalled reader may never reach `finally`, so also free the slot when the guard abandons the backup.
-            guard.add_done_callback(lambda _: self._running.discard(slot))
-            try:
-                yield frozen
-            finally:
-                guard.cancel()
-                await frozen.remove("the backup was cancelled")
+            yield lambda: self._running.discard(slot)
         finally:
             self._running.discard(slot)
-        log.info("took a backup", revision=frozen.header.revision, bytes=frozen.header.store_bytes)
 
     async def _take(self, labels: dict[str, Any]) -> _FrozenCopy:
         replica = self._replica

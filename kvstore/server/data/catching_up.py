@@ -111,8 +111,8 @@ class CatchUp:
 
         try:
             await fail_async("catchUpBeforeOpen")
-            watch = partial(self._peers.traffic.transfer, "receive")
-            await fetch(self._calls.ask, self._replica.member_id, list(request.sources), begin, watch)
+            meter = partial(self._peers.traffic.transfer, "receive")
+            await fetch(self._calls.ask, self._replica.member_id, list(request.sources), begin, meter)
         except KvError as error:
             return error
         except (SnapshotFailed, OSError) as error:

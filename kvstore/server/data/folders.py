@@ -1,7 +1,8 @@
 """The state directories of a member, and the file CURRENT, which names the one in use.
 
     DATA/CURRENT          "1 state-120": the format, and the folder in use
-    DATA/state-120/       a state that was installed as the snapshot of entry 120; state-0 began with the log
+    DATA/state-120/       a state that was installed as the snapshot of entry 120
+    DATA/state-0/         the state of a member that has never installed a snapshot
     DATA/state-560.part/  a snapshot that is being received; its files are named by their checksums
     DATA/snapshot-3/      a frozen copy of the state that is being sent, the third one of this process
 
@@ -9,11 +10,6 @@ One rename of CURRENT replaces the state: the old directory is in use before it,
 complete and durable at that moment. A directory that CURRENT does not name is removed at the next start.
 
     state-560.part/ created, filled, fsynced -> renamed to state-560/ -> CURRENT.new fsynced -> renamed to CURRENT
-
-The directory's name also tells the next start how the log may differ. If a snapshot was installed and nothing has been
-applied since (the applied index equals the index in the name), the state may be ahead of the log or conflict with it,
-because the process exited before the log was reset. In any other case, a state that is ahead of its log means that the
-log was lost.
 
 A partially received snapshot is kept across a restart, since the next snapshot has many of the same files.
 
@@ -28,7 +24,7 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.common.failpoints import fail
+from kvstore.common import failpoints
 from kvstore.common.fsync import sync_directory, write_synced
 from kvstore.common.room import free_disk_bytes
 from raft.types import Index
@@ -62,14 +58,14 @@ class StateFolders:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.current = path / FIRST_STATE  # the folder in use; valid after `find`
+        self.current = path / FIRST_STATE  # the folder in use; valid after `open_current`
 
     @property
     def installed_index(self) -> Index:
         """The index of the snapshot that the current state came from; 0 if it was built from the log alone."""
         return int(self.current.name.removeprefix("state-"))
 
-    def find(self) -> Path:
+    def open_current(self) -> Path:
         """Set `current` to the state's folder, and return it. Raises FolderError, OSError.
 
         This writes CURRENT if it is missing, and renames the folder of an older version. In a new data directory, the
@@ -77,15 +73,18 @@ class StateFolders:
         """
         name = self._read_current()
         if name is None:
-            self._check_new()
+            self._check_no_state_exists()
             name = FIRST_STATE
             self._write_current(name)
         self.current = self.path / name
+        self._migrate_old_state()
+        return self.current
+
+    def _migrate_old_state(self) -> None:
         old = self.path / OLD_STATE
         if old.exists() and not self.current.exists():
             old.rename(self.current)
             sync_directory(self.path)
-        return self.current
 
     def _read_current(self) -> str | None:
         """Return the folder name in CURRENT, or None if there is no such file. Raises FolderError."""
@@ -105,7 +104,7 @@ class StateFolders:
             )
         return name
 
-    def _check_new(self) -> None:
+    def _check_no_state_exists(self) -> None:
         states = sorted(path.name for path in self.path.iterdir() if _STATE_NAME.fullmatch(path.name))
         if states:
             raise FolderError(
@@ -116,10 +115,10 @@ class StateFolders:
         """Write CURRENT atomically and durably."""
         new = self.path / (CURRENT_FILE + ".new")
         write_synced(new, f"{FORMAT} {name}\n")
-        fail("snapshotBeforeCurrent")
+        failpoints.fail("snapshotBeforeCurrent")
         new.replace(self.path / CURRENT_FILE)
         sync_directory(self.path)
-        fail("snapshotAfterCurrent")
+        failpoints.fail("snapshotAfterCurrent")
 
     def switch_to(self, index: Index) -> None:
         """Make state-`index` the current folder. The folder must be complete and durable."""
@@ -131,24 +130,25 @@ class StateFolders:
     def state(self, index: Index) -> Path:
         return self.path / f"state-{index}"
 
-    def arriving(self, index: Index) -> Path:
+    def partial_folder(self, index: Index) -> Path:
         return self.path / f"state-{index}.part"
 
     def frozen_copy(self, number: int) -> Path:
         return self.path / f"snapshot-{number}"
 
-    def arrived(self) -> Index:
+    def partial_index(self) -> Index:
         """Return the index of the partially received snapshot, or 0 if there is none."""
         matches = [_PARTIAL_NAME.fullmatch(path.name) for path in self.path.iterdir()]
         return max([int(match["index"]) for match in matches if match], default=0)
 
     def orphans(self) -> list[Path]:
-        """Return the paths that an earlier process left behind. This also matches this process's snapshot folders."""
+        """Return all states, frozen copies and temporary files, except the current state and the partial snapshot."""
         ours = [path for path in self.path.iterdir() if _OWN_NAMES.fullmatch(path.name)]
-        in_use = (self.current, self.arriving(self.arrived()))
+        in_use = (self.current, self.partial_folder(self.partial_index()))
         return sorted(path for path in ours if path not in in_use)
 
     def remove_orphans(self) -> None:
+        """Remove what an earlier process left behind. Call it only before this process takes any snapshot."""
         for path in self.orphans():
             log.info("removing the remains of an interrupted snapshot", name=path.name)
             if path.is_dir():

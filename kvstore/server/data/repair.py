@@ -4,9 +4,9 @@
     DATA/suspect    the same, but written without --repair-from-peers; a start with that flag renames it to `damaged`
     DATA/repaired   the state was replaced, and is compared with the peers once more before the member serves
 
-The log, term and vote are kept, because a member that lost them could elect a leader without acknowledged writes. The
-new state contains everything that was committed when it was requested, so the log either continues after it or holds
-nothing that it lacks (directory.py).
+Only the state is replaced. The log, term and vote are kept, because a member that forgot them could help to elect a
+leader that lacks acknowledged writes. The copy has every entry that was committed when it was requested. So if the kept
+log ends before the copy or conflicts with it, the start can safely reset that log (log_and_store.py).
 
 The state comes from a member whose keys match those of a majority. Without such a majority the correct state is
 unknown, and nothing is replaced.
@@ -26,11 +26,11 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
-from kvstore.server.data.fetching import fetch, into
+from kvstore.server.data.fetching import begin_in_folder, fetch
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshot_writer import FolderWriter
 from kvstore.server.members.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
-from kvstore.server.members.static_join import hear
+from kvstore.server.members.static_join import query_member_list
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import Member
 from raft.snapshot import SnapshotFailed
@@ -52,6 +52,9 @@ NO_MAJORITY: Final = KvError(
 )
 
 
+# The marker files
+
+
 def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = True) -> None:
     """Mark the state in this data directory as corrupt, and record the members that can provide a copy.
 
@@ -62,7 +65,7 @@ def mark(path: Path, reason: str, members: list[Member], *, is_decided: bool = T
     replace_durably(path / (DAMAGED if is_decided else SUSPECT), text)
 
 
-def decide(path: Path) -> None:
+def allow_repair(path: Path) -> None:
     """Allow the repair of any corruption that an earlier process has recorded."""
     with suppress(FileNotFoundError):
         (path / SUSPECT).replace(path / DAMAGED)
@@ -76,19 +79,22 @@ def is_repaired(path: Path) -> bool:
     return (path / REPAIRED).exists()
 
 
-def settle(path: Path) -> None:
+def finish_repair(path: Path) -> None:
     """Record that the repaired state matches the peers', which completes the repair."""
     (path / REPAIRED).unlink()
     sync_directory(path)
 
 
-async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
+# Finding the healthy members
+
+
+async def majority_with_same_hash(ask: Ask, members: list[Member], own_id: int) -> list[int]:
     """Return the largest group of other voters that report the same hash.
 
-    Raises NO_MAJORITY unless that group is a majority of all voters.
+    `ask` calls an RPC of another member. Raises NO_MAJORITY unless that group is a majority of all voters.
     """
     voters = [member.id for member in members if not member.is_learner]
-    hashes = await _hashes_at_one_revision(ask, [voter for voter in voters if voter != own])
+    hashes = await _hashes_at_one_revision(ask, [voter for voter in voters if voter != own_id])
 
     groups: dict[tuple[int, int], list[int]] = {}  # the members, by (hash, compact revision)
     for member, response in hashes.items():
@@ -104,24 +110,27 @@ async def _hashes_at_one_revision(ask: Ask, members: list[int]) -> dict[int, Has
     hashes: dict[int, HashKVResponse] = {}
     revision = _CURRENT_REVISION
     for member in members:
-        response = await _hash(ask, member, _CURRENT_REVISION)
+        response = await _query_hash(ask, member, _CURRENT_REVISION)
         if not isinstance(response, KvError):
             hashes[member] = response
             revision = response.hash_revision
             break
 
     rest = [member for member in members if member not in hashes]
-    responses = await asyncio.gather(*[_hash(ask, member, revision) for member in rest])
+    responses = await asyncio.gather(*[_query_hash(ask, member, revision) for member in rest])
     for member, response in zip(rest, responses, strict=True):
         if not isinstance(response, KvError):
             hashes[member] = response
     return hashes
 
 
-async def _hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvError:
+async def _query_hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvError:
     """Return a member's hash, or an error if the member is unreachable or has found its own data to be corrupt."""
     request = HashKVRequest(revision=revision).SerializeToString()
     return await query(ask, member, HASH_KV, request, HASH_SECONDS, HashKVResponse)
+
+
+# Copying their state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,9 +145,9 @@ class Repair:
     async def run(self) -> None:
         """Try the repair repeatedly until the directory has a healthy state."""
         path = self.config.data_dir
-        marked = json.loads((path / DAMAGED).read_bytes())
-        log.warning("repairing this member from its peers before serving", reason=marked["reason"])
-        while not await self._try_repair(marked["peer_urls"]):  # noqa: ASYNC110
+        marker = json.loads((path / DAMAGED).read_bytes())
+        log.warning("repairing this member from its peers before serving", reason=marker["reason"])
+        while not await self._try_repair(marker["peer_urls"]):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         (path / SUSPECT).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)
@@ -146,7 +155,7 @@ class Repair:
 
     async def _try_repair(self, urls: list[str]) -> bool:
         # The member list in the corrupt state cannot be trusted, so get one from the peers.
-        reported = await hear(self.config, self.identity.cluster_id, self.channel_factory, urls)
+        reported = await query_member_list(self.config, self.identity.cluster_id, self.channel_factory, urls)
         if reported is None:
             log.warning("no other member is reachable yet")
             return False
@@ -154,7 +163,7 @@ class Repair:
         urls_of = {member.id: list(member.peer_urls) for member in reported.members}
         channels = MemberChannels(self.identity, self.channel_factory, urls_of.__getitem__)
         try:
-            sources = await agreeing(channels.ask, reported.members, self.identity.node_id)
+            sources = await majority_with_same_hash(channels.ask, reported.members, self.identity.node_id)
             return await self._copy_state(channels.ask, sources)
         except KvError as error:
             log.warning("this member cannot be repaired yet", reason=error.message)
@@ -165,12 +174,12 @@ class Repair:
     async def _copy_state(self, ask: Ask, members: list[int]) -> bool:
         """Replace this member's state by a copy from `members`. Returns whether that succeeded."""
         folders = StateFolders(self.config.data_dir)
-        folders.find()  # sets `folders.current`
+        folders.open_current()
         writer = FolderWriter(folders, self.identity.cluster_id, self.options)
         try:
             # An interrupted repair may have left a complete copy, which would block the new copy.
             await in_thread(folders.remove_orphans)
-            meta = await fetch(ask, self.identity.node_id, members, into(writer))
+            meta = await fetch(ask, self.identity.node_id, members, begin_in_folder(writer))
         except (SnapshotFailed, OSError) as error:
             log.warning("could not copy the state of another member", reason=str(error))
             return False

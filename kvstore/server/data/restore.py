@@ -26,21 +26,17 @@ from kvstore.common.fsync import sync_directory
 from kvstore.common.room import free_disk_bytes
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.ttls import deadline_keys, deadline_row
-from kvstore.server.data.directory import (
+from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.identity import adopt_restored, first_members, new_identity, random_instance, write_identity
+from kvstore.server.data.layout import (
     FEATURES_FILE,
     LOCK_FILE,
     LOG_DIRECTORY,
     PART,
     RESTORED_DIRECTORY,
     BootstrapError,
-    adopt_restored,
-    first_members,
-    new_identity,
-    random_instance,
     take_lock,
-    write_identity,
 )
-from kvstore.server.data.folders import StateFolders
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
 from kvstore.state.tasks.totals import bump_tokens

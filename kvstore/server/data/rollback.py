@@ -1,17 +1,19 @@
 """Handles a member that has forgotten part of its past: its disk ignored fsync, or it was reset to an older copy.
 
-Lost log entries. The leader counts on entries that this member has acknowledged but no longer has (raft's
-LostEntries). The member may have forgotten a vote too, so it could help to elect a leader that lacks acknowledged
-writes. It exits, and the file DATA/lost-entries keeps a restart from voting before it hears the leader again.
+Lost log entries. The leader counts on entries that this member has acknowledged but no longer has. The member may have
+forgotten a vote too, so it could help to elect a leader that lacks acknowledged writes. It exits, and writes the file
+DATA/lost-entries, which refuses every later start on this directory.
 
-A reused boot number. A leader that was elected meanwhile notices no loss, so the member catches up like
-any other. But its (boot, sequence) pairs have been used before, so the cluster would drop its requests as duplicates,
-and it would mistake the results of old requests for those of new ones. A restarted member therefore proposes nothing
-until it has applied an entry of the current term. If the log then has requests of this member with a later (boot,
-sequence) than its own, the member takes a higher boot number and exits. The next start is an ordinary one.
+A reused boot number. A request is identified by (boot, sequence): the *boot number* counts its member's starts, and the
+*sequence* counts the requests since that start. `store.seen` has each member's newest applied pair. For example:
 
-The *boot number* counts a member's starts, and the *sequence* counts its requests since the start. `store.seen` has the
-newest pair that was applied for each member.
+1. A member's directory is copied after boot 4. In boot 5, the member sends the requests (5, 1) to (5, 90).
+2. The copy is put back, and the member starts with boot 5 again.
+3. A new leader does not know what the member had acknowledged, so it sees no lost entries and lets it catch up.
+4. The cluster would now drop the member's new request (5, 1) as a duplicate.
+
+So a restarted member proposes nothing until it has caught up. If it then finds a request of its own that it has not
+sent, it stores that request's boot number and exits. The next start is an ordinary one.
 """
 
 from contextlib import suppress
@@ -19,7 +21,8 @@ from dataclasses import replace
 from typing import final
 
 from kvstore.common.fsync import sync_directory, write_synced
-from kvstore.server.data.directory import LOST_ENTRIES_FILE, Identity, write_identity
+from kvstore.server.data.identity import Identity, write_identity
+from kvstore.server.data.layout import LOST_ENTRIES_FILE
 from kvstore.server.members.peers import Peers, endpoints_of
 from kvstore.server.replica import Replica
 from raft.errors import LostEntries
@@ -35,23 +38,23 @@ class RollbackGuard:
         self._replica = replica
         self._peers = peers
         self._identity = identity
-        self._has_failed = False
+        self._is_exiting = False
 
-    def may_propose(self) -> bool:
-        """Check for a reused boot number, and return whether this process has caught up and may start proposing."""
-        self.check(sequence=0)  # this process has sent no request yet
-        return self._is_current() and not self._has_failed
+    def check_before_first_proposal(self) -> bool:
+        """Exit if the boot number is reused. Return whether this process may start proposing."""
+        self.exit_if_boot_reused(sequence=0)  # this process has sent no request yet
+        return self._has_caught_up() and not self._is_exiting
 
-    def check(self, sequence: int) -> None:
+    def exit_if_boot_reused(self, sequence: int) -> None:
         """Exit if the log has a request from this member that is later than `sequence`, the last one that it sent."""
         replica = self._replica
         logged_boot, logged_sequence = replica.store.seen.get(replica.member_id, (0, 0))
         if (logged_boot, logged_sequence) <= (self._identity.boot, sequence):
             return
-        if self._has_failed or not self._is_current():
+        if self._is_exiting or not self._has_caught_up():
             return
 
-        self._has_failed = True
+        self._is_exiting = True
         # The next start counts on from the logged boot number. If the write fails, it detects the rollback again.
         with suppress(OSError):
             write_identity(replica.config.data_dir, replace(self._identity, boot=logged_boot))
@@ -62,12 +65,12 @@ class RollbackGuard:
             )
         )
 
-    def _is_current(self) -> bool:
+    def _has_caught_up(self) -> bool:
         """Whether this member has applied an entry of the current leader's term."""
         replica = self._replica
         return bool(replica.leader_id) and replica.store.applied_term == replica.node.status().term
 
-    def stay_out(self, error: LostEntries) -> RolledBack:
+    def mark_lost_entries(self, error: LostEntries) -> RolledBack:
         """Mark the data directory so that the member cannot restart on it, and return the error to exit with."""
         replica = self._replica
         others = [member for member in self._peers.table() if member.id != replica.member_id]

@@ -56,7 +56,7 @@ class FolderWriter(SnapshotWriter):
 
     def __init__(self, folders: StateFolders, cluster_id: int, options: StoreOptions) -> None:
         self.finished = False
-        self.index = folders.arrived()  # index of the snapshot being received or on disk; 0 if there is none
+        self.index = folders.partial_index()  # index of the snapshot being received or on disk; 0 if there is none
         self._folders = folders
         self._cluster_id = cluster_id
         self._options = options
@@ -66,7 +66,7 @@ class FolderWriter(SnapshotWriter):
 
     @property
     def folder(self) -> Path:
-        return self._folders.state(self.index) if self.finished else self._folders.arriving(self.index)
+        return self._folders.state(self.index) if self.finished else self._folders.partial_folder(self.index)
 
     def begin(self, meta: SnapshotMeta, files: list[SnapshotFile]) -> dict[str, int]:
         """Prepare the folder, and return how many bytes of each file have already arrived."""

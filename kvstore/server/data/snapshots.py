@@ -7,103 +7,34 @@
 
 A kill at any step leaves either the old state or the new one (tests/e2e/storage). After CURRENT has been
 changed and before the log has been reset, the state is ahead of the log; the next start notices that and resets the log
-(directory.py).
+(log_and_store.py).
 
 The old database stays open, with its folder, until its last view and scan have ended.
 """
 
 import asyncio
-import errno
-import hashlib
-import os
-import re
 import shutil
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias, final
+from typing import Final, final
 
 import structlog
 
-from kvstore.common.failpoints import fail_async
+from kvstore.common import failpoints
 from kvstore.mvcc.slices import in_thread
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.snapshot_reader import FileKey, FolderReader
 from kvstore.server.data.snapshot_writer import FolderWriter
 from kvstore.server.members.peers import configuration_of
-from raft.snapshot import (
-    ReceivedSnapshot,
-    SnapshotFile,
-    SnapshotReader,
-)
-from raft.transport.snapshot_codec import PIECE_BYTES_MAX
-from raft.types import Configuration, Index, SnapshotMeta, Term
+from raft.snapshot import ReceivedSnapshot
+from raft.types import Index, SnapshotMeta
 
 log = structlog.get_logger(__name__)
 
 FLUSHES_MAX: Final = 4
 UNFLUSHED_BYTES_MAX: Final = 512 * 1024
-NO_CONFIGURATION: Final = (Configuration(()), b"")
-_HASH_BYTES: Final = 1 << 20
-FileKey: TypeAlias = tuple[str, int, int, int]  # name, inode, time of the last change, size
-
-
-def is_fixed(name: str) -> bool:
-    """Whether the RocksDB file with this name is immutable, as 000012.sst and 000013.blob are."""
-    return re.fullmatch(r"[0-9]{1,20}\.(sst|blob)", name) is not None
-
-
-def _checksum(path: Path) -> str:
-    digest = hashlib.sha256()  # releases the GIL for each piece
-    with path.open("rb", buffering=0) as file:
-        began = time.monotonic()
-        while piece := file.read(_HASH_BYTES):
-            digest.update(piece)
-            time.sleep(time.monotonic() - began)  # use only half a core, to leave time for clients
-            began = time.monotonic()
-    return digest.hexdigest()
-
-
-@final
-class FolderReader(SnapshotReader):
-    """Reads a frozen copy, possibly for several transfers at once. `close` removes the frozen copy's folder."""
-
-    def __init__(
-        self, folder: Path, index: Index, term: Term, configuration: tuple[Configuration, bytes] = NO_CONFIGURATION
-    ) -> None:
-        self.index = index
-        self.term = term
-        self.meta = SnapshotMeta(index, term, *configuration)
-        self._folder = folder
-
-    def list_files(self, known: dict[FileKey, str] | None = None) -> dict[FileKey, str]:
-        """Fill `files` with each file's checksum, and return the immutable files' checksums. Blocks while reading.
-
-        `known` is this method's result for an earlier frozen copy. Those checksums are reused.
-        """
-        known = known or {}
-        immutable_checksums = {}
-        self.files = []
-        for path in sorted(self._folder.iterdir()):
-            stat = path.stat()
-            # The name alone is not a safe key, because another database may reuse it.
-            key = path.name, stat.st_ino, stat.st_mtime_ns, stat.st_size
-            checksum = known.get(key) or _checksum(path)
-            self.files.append(SnapshotFile(path.name, stat.st_size, checksum))
-            if is_fixed(path.name):
-                immutable_checksums[key] = checksum
-        return immutable_checksums
-
-    def read(self, name: str, offset: int, size: int) -> bytes:
-        with (self._folder / name).open("rb", buffering=0) as file:
-            data = os.pread(file.fileno(), size, offset)
-        if len(data) != size:
-            raise OSError(errno.EIO, f"{name} of the frozen copy {self._folder.name} has become shorter")
-        return data
-
-    def close(self) -> None:
-        shutil.rmtree(self._folder)
 
 
 @final
@@ -121,9 +52,16 @@ class Snapshots:
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
+    @property
+    def current_folder(self) -> Path:
+        """The folder of the state that is in use."""
+        return self._folders.current
+
+    # Sending
+
     async def freeze(self) -> Path:
         """Create a frozen copy of the current state, and return its folder. Raises StoreError."""
-        await fail_async("snapshotBeforeCheckpoint")
+        await failpoints.fail_async("snapshotBeforeCheckpoint")
         # A frozen copy blocks the event loop while it writes unflushed rows, so first flush until few remain.
         for _ in range(FLUSHES_MAX):
             before = self._store.totals.rows_bytes
@@ -140,30 +78,23 @@ class Snapshots:
         """Take a snapshot of the current state. Raises StoreError, OSError."""
         folder = await self.freeze()
         state = self._store.state
-        reader = FolderReader(folder, state.applied_index, state.applied_term, configuration_of(self._store))
+        configuration, context = configuration_of(self._store)
+        reader = FolderReader(folder, SnapshotMeta(state.applied_index, state.applied_term, configuration, context))
         try:
-            await fail_async("snapshotAfterCheckpoint")
-            self._checksums = await in_thread(lambda: reader.list_files(self._checksums))
+            await failpoints.fail_async("snapshotAfterCheckpoint")
+            await in_thread(lambda: reader.compute_checksums(known=self._checksums))
         except BaseException:
-            self._remove(folder)
+            self._start_removal(partial(_remove_folder, folder))
             raise
+        self._checksums = reader.reusable_checksums
         log.info("took a snapshot", index=reader.index, bytes=sum([file.size for file in reader.files]))
         return reader
 
-    def sizes_used(self) -> dict[str, int]:
-        """Return the sizes of the current state's files by name. Blocks."""
-        with os.scandir(self._folders.current) as entries:
-            return {entry.name: entry.stat().st_size for entry in entries}
+    def release(self, reader: FolderReader) -> None:
+        """Close the reader from `take` and remove its frozen copy, in the background."""
+        self._start_removal(reader.close)
 
-    def read_used(self, name: str, size: int, offset: int) -> bytes:
-        """Read a piece of a file of the current state, or b"" if there is no file of this name and size. Blocks."""
-        try:
-            with (self._folders.current / name).open("rb", buffering=0) as file:
-                if os.fstat(file.fileno()).st_size != size:
-                    return b""
-                return os.pread(file.fileno(), PIECE_BYTES_MAX, offset)
-        except FileNotFoundError:
-            return b""
+    # Receiving
 
     def incoming(self) -> FolderWriter:
         """Return the writer for the next snapshot. An interrupted snapshot continues where it stopped."""
@@ -174,11 +105,11 @@ class Snapshots:
     def _new_writer(self) -> FolderWriter:
         return FolderWriter(self._folders, self._cluster_id, self._store.options)
 
-    def applied(self, index: Index) -> None:
+    def discard_outdated_partial(self, index: Index) -> None:
         """Remove a partial snapshot once this member has applied the log up to the snapshot's index."""
         has_partial = self._writer.index > 0 and not self._writer.finished
         if has_partial and self._writer.index <= index:
-            self._spawn(partial(self._writer.applied, index))
+            self._start_removal(partial(self._writer.applied, index))
 
     async def install(self, source: ReceivedSnapshot) -> None:
         """Replace the state by the snapshot, durably. Nothing may be applied meanwhile.
@@ -204,24 +135,24 @@ class Snapshots:
         await in_thread(lambda: folders.switch_to(index))
         applied = store.applied_index
         old_database = store.swap(new_store)
-        old_database.on_unused(lambda close: self._remove_old_state(close, old_folder))
+        old_database.on_unused(partial(self._retire_old_state, old_folder))
         self.installing = False  # no `finally` is needed, since an error above ends the process
         log.info("installed a snapshot", index=index, before=applied, revision=store.current_revision)
 
-    def remove(self, reader: FolderReader) -> None:
-        """Close the reader from `take` and remove its frozen copy, in the background."""
-        self._spawn(reader.close)
+    # Removing folders
 
-    def _remove_old_state(self, close: Callable[[], None], folder: Path) -> None:
-        """Remove the old state, which has no readers any more. Called from any thread."""
+    def _retire_old_state(self, folder: Path, close_database: Callable[[], None]) -> None:
+        """Close and remove a replaced state, which has no readers any more. Called from any thread."""
+
+        def close_and_remove() -> None:
+            close_database()
+            _remove_folder(folder)
+
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._remove, folder, close)
+            self._loop.call_soon_threadsafe(self._start_removal, close_and_remove)
 
-    def _remove(self, folder: Path, close: Callable[[], None] | None = None) -> None:
-        """Remove a folder in the background. If the process exits first, the next start removes the folder."""
-        self._spawn(lambda: _remove_folder(folder, close))
-
-    def _spawn(self, work: Callable[[], None]) -> None:
+    def _start_removal(self, work: Callable[[], None]) -> None:
+        """Run a removal in a thread. If the process exits first, the next start removes the folder."""
         task = self._loop.create_task(in_thread(work))
         self._removals.add(task)
         task.add_done_callback(self._removals.discard)
@@ -231,9 +162,7 @@ class Snapshots:
         await asyncio.gather(*self._removals)
 
 
-def _remove_folder(folder: Path, close: Callable[[], None] | None) -> None:
-    if close is not None:
-        close()
+def _remove_folder(folder: Path) -> None:
     try:
         shutil.rmtree(folder)
     except OSError as error:

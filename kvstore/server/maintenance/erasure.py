@@ -311,7 +311,7 @@ class Eraser:
     def _other_folders(self) -> set[str]:
         """Return the names of all frozen copies, snapshot files, incoming states and replaced states."""
         folders = self._folders
-        paths = [*folders.orphans(), folders.arriving(folders.arrived())]
+        paths = [*folders.orphans(), folders.partial_folder(folders.partial_index())]
         return {path.name for path in paths if path.exists()}
 
     def _read_finished(self) -> _Finished:

@@ -17,7 +17,7 @@ from kvstore.settings.config import ServerConfig
 log = structlog.get_logger(__name__)
 
 
-async def discovered(config: ServerConfig, has_data: bool) -> ServerConfig:
+async def with_discovered_peers(config: ServerConfig, has_data: bool) -> ServerConfig:
     """Return the settings, completed with the members from the SRV records. Raises JoinRefused."""
     srv = config.discovery
     try:

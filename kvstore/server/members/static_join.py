@@ -72,7 +72,7 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
     )
 
 
-async def hear(
+async def query_member_list(
     config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory, more: Iterable[str] = ()
 ) -> ReportedMembers | None:
     """Query the members in --initial-cluster or --join, and the URLs in `more`, for their member lists.

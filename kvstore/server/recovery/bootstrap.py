@@ -37,7 +37,8 @@ from kvstore.common.redaction import redact_urls
 from kvstore.common.times import shown_ns
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import operator, recording
-from kvstore.server.data.directory import RESTORED_DIRECTORY, BootstrapError, first_members
+from kvstore.server.data.identity import first_members
+from kvstore.server.data.layout import RESTORED_DIRECTORY, BootstrapError
 from kvstore.server.data.restore import TOKENS_REPEAT, Restored, RestoreError
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
 from kvstore.server.members.leader_calls import ChannelFactory

@@ -20,17 +20,9 @@ from kvstore.common.fsync import sync_directory
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.server.audit.record import operator, recording
-from kvstore.server.data.directory import (
-    FORCED_FILE,
-    LOG_DIRECTORY,
-    LOST_ENTRIES_FILE,
-    BootstrapError,
-    Identity,
-    read_identity,
-    take_lock,
-    write_identity,
-)
 from kvstore.server.data.folders import FolderError, StateFolders
+from kvstore.server.data.identity import Identity, read_identity, write_identity
+from kvstore.server.data.layout import FORCED_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, BootstrapError, take_lock
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import REPEATS, RestoreError
 from kvstore.server.recovery.new_cluster import drop_unfinished, next_lineage
@@ -78,7 +70,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     path = config.data_dir
     log_index, log_term = _recover_log(path)
     folders = StateFolders(path)
-    current = folders.find()
+    current = folders.open_current()
     folders.remove_orphans()
 
     async with opened(current) as store:

@@ -23,8 +23,8 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.server.data.directory import first_members
 from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.identity import first_members
 from kvstore.server.data.restore import Restored, RestoreError, complete_directory, expiry_notes, new_directory
 from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig

@@ -22,8 +22,8 @@ from kvstore.common.times import shown_ns
 from kvstore.debug.directory import NotThere, state_directory
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.store import MvccStore, StoreCorrupt
-from kvstore.server.data.directory import LOCK_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, MEMBER_FILE
 from kvstore.server.data.folders import CURRENT_FILE
+from kvstore.server.data.layout import LOCK_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, MEMBER_FILE
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.members.peers import configuration_of

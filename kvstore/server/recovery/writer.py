@@ -206,7 +206,7 @@ class TimelineWriter:
 
     async def read_back(self) -> None:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
-        keys = await in_daemon_thread(self._backups.keys)
+        keys = await in_daemon_thread(self._backups.decryption_keys)
         coverage = self._coverage
         part = coverage.last_part
         if part is not None:

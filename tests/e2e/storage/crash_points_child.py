@@ -41,7 +41,7 @@ from rocksdict import WriteBatch
 from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
-from kvstore.server.data import directory
+from kvstore.server.data import directory, log_and_store
 from kvstore.server.data.directory import OpenMember, open_member
 from kvstore.server.server import KvServer
 from kvstore.settings.config import ServerConfig
@@ -298,6 +298,7 @@ def crash_in_the_store(steps: Steps) -> None:
     Engine.write = crash_write  # type: ignore[method-assign]
     Engine.flush = crash_flush  # type: ignore[method-assign]
     directory.write_identity = crash_identity
+    log_and_store.write_identity = crash_identity
 
 
 def settings(folder: Path) -> ServerConfig:

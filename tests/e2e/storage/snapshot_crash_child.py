@@ -28,11 +28,12 @@ from typing import Any, TypeAlias
 
 from kvstore.mvcc.engine import Engine
 from kvstore.server.data.directory import OpenMember, open_member
-from kvstore.server.data.snapshots import FolderReader, Snapshots, configuration_of
+from kvstore.server.data.snapshot_reader import FolderReader
+from kvstore.server.data.snapshots import Snapshots, configuration_of
 from kvstore.settings.config import ServerConfig
 from raft.snapshot import ReceivedSnapshot
 from raft.storage.segmented import SegmentedStorage
-from raft.types import HardState, SnapshotMeta
+from raft.types import Configuration, HardState, SnapshotMeta
 
 Step: TypeAlias = tuple[str, int]
 
@@ -124,8 +125,8 @@ async def receive(folder: Path) -> None:
     member = await opened(folder)
     snapshots = snapshots_of(member)
     index, term = json.loads((folder / META).read_text())
-    reader = FolderReader(folder / SNAPSHOT, index, term)
-    reader.list_files()
+    reader = FolderReader(folder / SNAPSHOT, SnapshotMeta(index, term, Configuration(()), b""))
+    reader.compute_checksums(known={})
     configuration, context = configuration_of(member.store)
     meta = SnapshotMeta(index, term, configuration, context)
     writer = snapshots.incoming()

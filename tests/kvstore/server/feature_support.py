@@ -2,7 +2,8 @@
 
 import asyncio
 
-from kvstore.server.data.directory import FEATURES_FILE, open_member
+from kvstore.server.data.directory import open_member
+from kvstore.server.data.layout import FEATURES_FILE
 from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import MEMBERS
 from kvstore.server.server import KvServer

@@ -27,7 +27,7 @@ class Side:
         path.mkdir()
         self.path = path
         self.folders = StateFolders(path)
-        self.state = State(self.folders.find(), options=options)
+        self.state = State(self.folders.open_current(), options=options)
         self.store = self.state.store
         self.cluster = ClusterTable(self.store)
         self.cluster.bootstrap(MEMBERS)

@@ -36,7 +36,8 @@ from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.rpc import FRONTS, make_channel
 from kvstore.server.audit import record
 from kvstore.server.audit import stream as stream_module
-from kvstore.server.audit.describe import MESSAGES_MAX, Description, kind_of, request_type
+from kvstore.server.audit.describe import MESSAGES_MAX, Description
+from kvstore.server.audit.methods import kind_of, request_type
 from kvstore.server.audit.stream import AuditStream
 from kvstore.settings.audit import AuditRule, AuditSettings
 from kvstore.settings.config import resolve

@@ -38,7 +38,7 @@ async def with_log(config: ServerConfig, terms: list[int], vote: HardState) -> C
 async def install(config: ServerConfig, index: int, term: int, configuration: bytes = b"") -> None:
     """Install a snapshot halfway: CURRENT names the snapshot, but the log has not been reset to it."""
     folders = StateFolders(config.data_dir)
-    folders.find()
+    folders.open_current()
     store = MvccStore.open(folders.state(index))
     ClusterTable(store).bootstrap(first_members(config))
     batch = store.engine.batch()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST
-from kvstore.server.maintenance import comparison
+from kvstore.server.maintenance import range_hashes
 from kvstore.server.maintenance.comparison import Comparison
 from kvstore.server.members.leader_calls import HASH_RANGES
 from tests.kvstore.state.support import State
@@ -35,7 +35,7 @@ class Members:
 
 @pytest.fixture
 async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Members]:
-    monkeypatch.setattr(comparison, "RECONNECT_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(range_hashes, "RECONNECT_PAUSE_SECONDS", 0)
     states = {member: State(tmp_path / str(member)) for member in (1, 2, 3)}
     for member, state in states.items():
         await state.put(b"k", b"wrong" if member == DAMAGED else b"right")

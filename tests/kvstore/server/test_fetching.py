@@ -10,8 +10,7 @@ import pytest
 
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.pb.peer_pb2 import ReadStateRequest, ReadStateResponse
-from kvstore.server.data import fetching
-from kvstore.server.data.fetching import NOBODY, fetch, into
+from kvstore.server.data.fetching import NO_SOURCE, begin_in_folder, fetch
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE
 from kvstore.server.members.traffic import PeerTraffic
@@ -71,7 +70,7 @@ class Sources:
 @pytest.fixture
 async def sides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[int, Side]]:
     """FIRST and SECOND share a large file. STRANGER has the same rows, but in different files."""
-    monkeypatch.setattr(fetching, "TRIES", 1)
+    monkeypatch.setattr("kvstore.server.data.transfer.TRIES", 1)
     made = {member: Side(tmp_path / str(member)) for member in (FIRST, SECOND, STRANGER)}
     for member in (FIRST, STRANGER):
         await made[member].fill(range(300), size=500)
@@ -92,7 +91,7 @@ async def new(tmp_path: Path) -> AsyncIterator[Side]:
 
 async def take(sources: Sources, members: list[int], new: Side) -> None:
     writer = new.snapshots.incoming()
-    meta = await fetch(sources.ask, NEW, members, into(writer))
+    meta = await fetch(sources.ask, NEW, members, begin_in_folder(writer))
     await new.snapshots.install(ReceivedSnapshot(meta, writer))
     for source in sources.sources:
         source.stop()
@@ -142,7 +141,7 @@ async def test_fetch_fails_if_all_sources_are_unreachable(sides: dict[int, Side]
         sources.break_after(member, 0)
     with pytest.raises(KvError) as raised:
         await take(sources, [FIRST, SECOND], new)
-    assert raised.value == NOBODY
+    assert raised.value == NO_SOURCE
     for source in sources.sources:
         source.stop()
 

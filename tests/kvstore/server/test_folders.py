@@ -13,7 +13,7 @@ def found(path: Path) -> list[str]:
 
 def test_a_new_directory_begins_with_state_0(tmp_path: Path) -> None:
     folders = StateFolders(tmp_path)
-    assert folders.find() == tmp_path / "state-0"
+    assert folders.open_current() == tmp_path / "state-0"
     assert (tmp_path / "CURRENT").read_text() == "1 state-0\n"
     assert folders.installed_index == 0
     assert not folders.current.exists()  # the store creates the folder later
@@ -22,7 +22,7 @@ def test_a_new_directory_begins_with_state_0(tmp_path: Path) -> None:
 def test_legacy_state_folder_is_renamed_to_state_0(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "state" / "row").touch()
-    assert StateFolders(tmp_path).find() == tmp_path / "state-0"
+    assert StateFolders(tmp_path).open_current() == tmp_path / "state-0"
     assert found(tmp_path) == ["CURRENT", "state-0"]
     assert (tmp_path / "state-0" / "row").exists()
 
@@ -30,26 +30,26 @@ def test_legacy_state_folder_is_renamed_to_state_0(tmp_path: Path) -> None:
 def test_rename_of_the_legacy_state_folder_is_finished_after_a_crash(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "CURRENT").write_text("1 state-0\n")
-    assert StateFolders(tmp_path).find() == tmp_path / "state-0"
+    assert StateFolders(tmp_path).open_current() == tmp_path / "state-0"
     assert found(tmp_path) == ["CURRENT", "state-0"]
 
 
 def test_new_state_folder_is_used_only_once_the_current_file_names_it(tmp_path: Path) -> None:
     folders = StateFolders(tmp_path)
-    folders.find().mkdir()
+    folders.open_current().mkdir()
     folders.state(120).mkdir()
     again = StateFolders(tmp_path)
-    assert again.find() == tmp_path / "state-0"
+    assert again.open_current() == tmp_path / "state-0"
     folders.switch_to(120)
     assert (folders.current, folders.installed_index) == (tmp_path / "state-120", 120)
     again = StateFolders(tmp_path)
-    assert again.find() == tmp_path / "state-120"
+    assert again.open_current() == tmp_path / "state-120"
     assert again.installed_index == 120
 
 
 def test_orphan_removal_deletes_only_leftovers_of_snapshots(tmp_path: Path) -> None:
     folders = StateFolders(tmp_path)
-    folders.find().mkdir()
+    folders.open_current().mkdir()
     folders.state(7).mkdir()
     folders.switch_to(7)
     kept = ["CURRENT", "LOCK", "log", "member.json", "state-12.part", "state-7", "state-backup", "states"]
@@ -75,13 +75,13 @@ def test_orphan_removal_deletes_only_leftovers_of_snapshots(tmp_path: Path) -> N
 def test_corrupt_current_file_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "CURRENT").write_text(text)
     with pytest.raises(FolderError, match="is corrupt"):
-        StateFolders(tmp_path).find()
+        StateFolders(tmp_path).open_current()
 
 
 def test_current_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("2 state-0 and more\n")
     with pytest.raises(FolderError, match="has format 2, but this version supports 1"):
-        StateFolders(tmp_path).find()
+        StateFolders(tmp_path).open_current()
 
 
 def test_state_folders_without_a_current_file_are_refused_and_kept(tmp_path: Path) -> None:
@@ -89,5 +89,5 @@ def test_state_folders_without_a_current_file_are_refused_and_kept(tmp_path: Pat
     (tmp_path / "state-0").mkdir()
     (tmp_path / "state-31").mkdir()
     with pytest.raises(FolderError, match="has state-0, state-31 but no CURRENT"):
-        StateFolders(tmp_path).find()
+        StateFolders(tmp_path).open_current()
     assert found(tmp_path) == ["state-0", "state-31"]

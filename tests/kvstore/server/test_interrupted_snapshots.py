@@ -71,7 +71,7 @@ async def test_a_repair_that_stopped_before_using_its_snapshot_can_be_repeated(t
             channel_factory=None,
         )
         assert await again._copy_state(None, [5])
-    assert receiver.folders.find() == receiver.folders.state(reader.index)
+    assert receiver.folders.open_current() == receiver.folders.state(reader.index)
     await sender.close()
 
 

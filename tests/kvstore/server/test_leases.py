@@ -163,7 +163,7 @@ async def test_lease_requests_wait_while_the_leader_loads_leases_from_a_snapshot
 
     async with client(leader) as one:
         lease = (await one.lease_grant(60)).id
-        leases._reload = asyncio.create_task(reload_slowly())
+        leases._loader._reload = asyncio.create_task(reload_slowly())
         asked = asyncio.gather(one.lease_keep_alive_once(lease), one.lease_time_to_live(lease))
         await asyncio.wait([asked], timeout=0.5)  # gives a premature response time to arrive
         may_load.set()

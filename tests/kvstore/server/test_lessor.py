@@ -6,16 +6,9 @@ import pytest
 
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.leases import LeaseChange, LeaseRow
-from kvstore.server.lessor import (
-    CHECKPOINTED,
-    RATE,
-    REVOKES_MAX,
-    REVOKING,
-    SLOT_SECONDS,
-    UNKNOWN,
-    VISITS_MAX,
-    Lessor,
-)
+from kvstore.server.lease_schedule import RATE, REVOKES_MAX, VISITS_MAX
+from kvstore.server.lease_wheel import SLOT_SECONDS
+from kvstore.server.lessor import CHECKPOINTED, GONE, REVOKING, Lessor
 
 START = 1000.0  # a monotonic clock may start at any number
 EXTEND = 1.0  # a new leader extends leases by one election timeout
@@ -105,7 +98,7 @@ def test_keep_alive_postpones_expiry(leader: Leader) -> None:
 
 
 def test_lease_is_unknown_until_it_is_granted(leader: Leader) -> None:
-    assert leader.renew(5) == UNKNOWN
+    assert leader.renew(5) == GONE
     assert leader.lessor.time_to_live(5, leader.now) is None
     leader.grant(-5, ttl=10)  # a client may choose a negative id
     assert leader.renew(-5) == 10
@@ -189,10 +182,10 @@ def test_keep_alive_waits_for_a_revocation_in_flight(leader: Leader) -> None:
     reported: list[int | KvError] = []
     leader.lessor.when_revoked(1, reported.append)
     leader.lessor.changed([LeaseChange(1, None, False)], leader.now, TERM)
-    assert reported == [UNKNOWN]
+    assert reported == [GONE]
     leader.lessor.when_revoked(2, reported.append)
     leader.lessor.demote()
-    assert reported == [UNKNOWN, LEADER_CHANGED]
+    assert reported == [GONE, LEADER_CHANGED]
 
 
 @pytest.mark.parametrize("unknown", [True, False])
@@ -203,7 +196,7 @@ def test_a_revoke_that_fails_is_proposed_again(leader: Leader, unknown: bool) ->
     reported: list[int | KvError] = []
     leader.lessor.when_revoked(1, reported.append)
     error = TIMEOUT if unknown else TOO_MANY_REQUESTS
-    leader.lessor.not_revoked([1], error, unknown, leader.now)
+    leader.lessor.revocation_failed([1], error, unknown, leader.now)
     assert reported == [error]
     # The revocation may still take effect, so no keep-alive may succeed until its outcome is known.
     assert leader.renew(1) == (REVOKING if unknown else 2)
@@ -228,7 +221,9 @@ def test_revoked_leases_are_removed_from_the_timer_wheel(leader: Leader) -> None
         leader.grant(*range(100), ttl=9_000_000_000)
         leader.lessor.changed([LeaseChange(lease, None, False) for lease in range(100)], leader.now, TERM)
         leader.run(1)
-    assert sum(map(len, leader.lessor._slots.values())) <= 100 * 62  # at most the leases of the last minute
+    assert (
+        sum(map(len, leader.lessor._schedule._wheel._slots.values())) <= 100 * 62
+    )  # at most the leases of the last minute
     assert len(leader.lessor) == 0
 
 

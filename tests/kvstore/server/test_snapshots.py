@@ -19,9 +19,10 @@ from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
-from kvstore.server.data import snapshots
+from kvstore.server.data import snapshot_reader
+from kvstore.server.data.snapshot_reader import FolderReader
 from kvstore.server.data.snapshot_writer import ROOM_BYTES, CorruptFile
-from kvstore.server.data.snapshots import FolderReader, Snapshots, configuration_of
+from kvstore.server.data.snapshots import Snapshots, configuration_of
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed, SnapshotFile
 from raft.types import Configuration, SnapshotMeta
 from tests.kvstore.server.snapshot_support import Side, copy, meta_of, put, transfer
@@ -86,7 +87,7 @@ async def test_installed_state_survives_a_restart_and_the_old_state_is_removed(l
     expected = state_hash(leader.store)
     await until(lambda: "state-0" not in follower.names())
     await follower.close()
-    store = MvccStore.open(follower.folders.find())
+    store = MvccStore.open(follower.folders.open_current())
     assert follower.names() == ["CURRENT", "state-20"]
     assert store.applied_index == 20
     assert state_hash(store) == expected
@@ -106,9 +107,12 @@ async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_del
     while not hidden_rows(leader.store):
         await asyncio.sleep(0)
     # Run only the last steps of `take`, because its flush would let the delete continue.
-    reader = FolderReader(leader.folders.frozen_copy(1), leader.store.applied_index, leader.store.applied_term)
+    reader = FolderReader(
+        leader.folders.frozen_copy(1),
+        SnapshotMeta(leader.store.applied_index, leader.store.applied_term, Configuration(()), b""),
+    )
     leader.store.engine.freeze(leader.path / "snapshot-1")
-    reader.list_files()
+    reader.compute_checksums(known={})
     assert (reader.index, deleting.done()) == (index, False)
     meta = meta_of(reader, leader)
     writer = follower.snapshots.incoming()
@@ -150,8 +154,8 @@ async def test_next_frozen_copy_computes_checksums_only_for_new_files(
     first = await leader.snapshots.take()
     await leader.fill(range(10, 20))
     read: list[str] = []
-    checksum = snapshots._checksum
-    monkeypatch.setattr(snapshots, "_checksum", lambda path: read.append(path.name) or checksum(path))
+    checksum = snapshot_reader._checksum
+    monkeypatch.setattr(snapshot_reader, "_checksum", lambda path: read.append(path.name) or checksum(path))
     second = await leader.snapshots.take()
     old = {file.name for file in first.files if file.name.endswith(".sst")}
     assert old
@@ -186,9 +190,9 @@ async def test_partial_snapshot_is_deleted_once_the_log_has_caught_up(leader: Si
     writer = follower.snapshots.incoming()
     writer.begin(meta_of(reader, leader), reader.files)
     writer.write(reader.files[-1].name, 0, b"x")
-    follower.snapshots.applied(19)
+    follower.snapshots.discard_outdated_partial(19)
     assert follower.names() == ["CURRENT", "state-0", "state-20.part"]
-    follower.snapshots.applied(20)
+    follower.snapshots.discard_outdated_partial(20)
     await until(lambda: follower.names() == ["CURRENT", "state-0"])
     with pytest.raises(SnapshotFailed, match="discarded"):
         writer.write(reader.files[-1].name, 1, b"x")

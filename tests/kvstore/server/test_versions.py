@@ -118,6 +118,6 @@ async def test_member_older_than_the_cluster_version_does_not_start(
         (member,) = live.running
         await until(lambda: all_at(live, (3, 7)), "a cluster version")
         await member.stop()
-        monkeypatch.setattr("kvstore.server.data.directory.ETCD_VERSION", "3.6.9")
+        monkeypatch.setattr("kvstore.server.data.log_and_store.ETCD_VERSION", "3.6.9")
         with pytest.raises(BootstrapError, match=r"at version 3\.7\.0 and this member at 3\.6\.9"):
             await open_member(member.config)

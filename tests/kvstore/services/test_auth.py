@@ -26,7 +26,8 @@ from kvstore.rpc import make_channel
 from kvstore.rpc.server.base import Stream
 from kvstore.server import auth as auth_module
 from kvstore.server import passwords as passwords_module
-from kvstore.server.auth import Auth
+from kvstore.server.auth import callers
+from kvstore.server.auth.authenticator import Authenticator
 from kvstore.server.passwords import Passwords
 from kvstore.services.long_reads import LONG_READS_MAX
 from kvstore.state.command import Op
@@ -162,10 +163,10 @@ async def test_login_fails_if_the_password_changes_during_the_check(
 
 
 async def test_login_gives_up_if_the_auth_revision_keeps_changing(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def stale(self: Auth, who: Identity) -> str:
+    async def stale(self: Authenticator, who: Identity) -> str:
         raise errors.AUTH_OLD_REVISION.fresh()
 
-    monkeypatch.setattr(Auth, "_token_for", stale)
+    monkeypatch.setattr(Authenticator, "_token_for", stale)
     assert await refused(peer.log_in("ann")) == errors.AUTH_OLD_REVISION
 
 
@@ -198,7 +199,7 @@ async def test_request_validation_comes_before_authentication(peer: Peer) -> Non
 
 
 async def test_tokens_are_invalid_after_a_snapshot_or_a_restart(peer: Peer) -> None:
-    peer.server.auth.forget()  # both a snapshot install and a restart call this
+    peer.server.auth.drop_simple_tokens()  # both a snapshot install and a restart call this
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=peer.metadata)) == errors.INVALID_AUTH_TOKEN
 
 
@@ -316,12 +317,12 @@ async def test_requests_whose_token_has_a_future_index_time_out_and_only_a_few_m
 ) -> None:
     get = pb.RangeRequest(key=b"k")
     metadata = (("token", f"nonsense.{2**60}"),)
-    monkeypatch.setattr(auth_module, "TOKEN_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(callers, "TOKEN_WAIT_SECONDS", 0.1)
     assert await refused(peer.kv.Range(get, metadata=metadata)) == errors.INVALID_AUTH_TOKEN
-    monkeypatch.setattr(auth_module, "TOKEN_WAIT_SECONDS", 3600)
-    monkeypatch.setattr(auth_module, "WAITING_MAX", 3)
+    monkeypatch.setattr(callers, "TOKEN_WAIT_SECONDS", 3600)
+    monkeypatch.setattr(callers, "WAITING_MAX", 3)
     first = [asyncio.ensure_future(peer.kv.Range(get, metadata=metadata)) for _ in range(3)]
-    while peer.server.auth._waiting < 3:  # until the calls have arrived
+    while peer.server.auth.callers._waiting_calls < 3:  # until the calls have arrived
         await asyncio.sleep(0.005)
     assert await refused(peer.kv.Range(get, metadata=metadata)) == errors.INVALID_AUTH_TOKEN
     for call in first:
@@ -441,7 +442,7 @@ async def test_no_secret_is_in_a_log_line_or_a_repr(
     server = peer.server
     hashes = [user.password.decode() for user in server.store.auth.users.values()]
     for thing in (
-        *(server.store.auth, server.auth, server.auth.passwords, server.auth._simple, server.store),
+        *(server.store.auth, server.auth, server.auth.passwords, server.auth._simple_tokens, server.store),
         *server.proposed,
         *(Identity("ann", 1), AuthSettings()),
     ):

@@ -238,7 +238,7 @@ class Checker:
         self.restores += 1
         kind = "backup" if source.endswith(".db") else "shipped log"
         _, notes = Restorer(config, source, target, timeline, self.key_file).restore(kind)
-        with closing(MvccStore.open(StateFolders(config.data_dir).find())) as store:
+        with closing(MvccStore.open(StateFolders(config.data_dir).open_current())) as store:
             return replace(State.of(store), is_warned=any(note.startswith(WARNING) for note in notes)), notes[-1]
 
     def _try(self, source: str, target: Target = LATEST, timeline: str = "") -> State | str:

@@ -136,7 +136,7 @@ def _due_soon(world: World) -> bool:
         return False
     lessor = leader.server.leases.lessor
     now = leader.server.now()
-    return any(0 < lessor._expiry(lease) - now < _SOON_SECONDS for lease in lessor._leases.values())
+    return any(0 < lessor._schedule.expiry(lease) - now < _SOON_SECONDS for lease in lessor._leases.values())
 
 
 def _revoking(member: Member) -> list[int]:

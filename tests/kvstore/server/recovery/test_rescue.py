@@ -20,8 +20,8 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.data.directory import read_identity
 from kvstore.server.data.folders import StateFolders
+from kvstore.server.data.identity import read_identity
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.members import features
 from kvstore.server.recovery.new_cluster import Meter, restore_from

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.server.data import directory
+from kvstore.server.data import layout
 from kvstore.server.data.directory import BootstrapError
 from kvstore.server.recovery.shipper import LogShipper
 from tests.kvstore.server.recovery.support import files_of, kvctl, put_shipped, restore, running, timelines
@@ -186,7 +186,7 @@ def test_running_member_warns_if_an_automatic_restore_would_fail(folder: Path, t
 
 
 def test_member_finishes_an_automatic_restore_that_a_crash_interrupted(folder: Path, tmp_path: Path) -> None:
-    restored = tmp_path / "data" / directory.RESTORED_DIRECTORY
+    restored = tmp_path / "data" / layout.RESTORED_DIRECTORY
     shutil.copytree(restore(tmp_path, folder).data_dir, restored)
     (restored / "log").rename(tmp_path / "data/log")
     with running(tmp_path / "data") as client:

@@ -1,0 +1,157 @@
+"""Collects the audit events of one member, selects them by the rules, and writes them in batches.
+
+    begin       the request arrives, and its event is in `in_flight`
+    add_ended   the response is known, and the event waits for the next flush
+    flush       each selected event becomes a line of the audit log, which is the file of --audit-log
+
+Administrative events are always selected, and also go to the member's own log.
+"""
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, final
+
+import structlog
+
+from kvstore import errors
+from kvstore.errors import Code, KvError
+from kvstore.rpc.server.rate_limits import Sender
+from kvstore.server.audit.accesses import any_key, no_key
+from kvstore.server.audit.describe import Description
+from kvstore.server.audit.event import Event
+from kvstore.server.audit.lines import event_fields, outcome_fields, plain_put_line
+from kvstore.server.audit.policy import MethodPolicy
+from kvstore.server.audit.record import STREAM, record
+from kvstore.server.audit.record import log as member_log
+from kvstore.server.audit.stream import timestamp
+
+if TYPE_CHECKING:
+    from kvstore.server.server import KvServer
+
+log = structlog.get_logger(__name__)
+
+FLUSH_SECONDS: Final = 0.1
+FLUSH_EVENTS: Final = 256  # describing this many events at once delays other requests by about a millisecond
+
+CANNOT_AUDIT: Final = KvError(
+    Code.UNAVAILABLE, errors.NOT_APPLIED + "this member cannot write its audit log (--audit-log-on-failure=refuse)"
+)
+
+
+@final
+class Events:
+    """The events of one member that have not been written yet."""
+
+    def __init__(self, server: "KvServer") -> None:
+        self.server = server
+        self.audit_log = STREAM.get()  # None without --audit-log
+        self.in_flight: set[Event] = set()
+        self._ended: list[Event] = []
+
+    # The life cycle of an event
+
+    def begin(self, policy: MethodPolicy, caller: Sender, request: bytes) -> Event:
+        """Return the event of a request that arrives now. Raises CANNOT_AUDIT."""
+        event = Event(self, policy, caller, request, timestamp())
+        if self.is_unloggable(event):
+            self.end_as_refused(event)
+            raise CANNOT_AUDIT.fresh()
+        return event
+
+    def is_unloggable(self, event: Event) -> bool:
+        """Whether the event's request must be refused, because the audit log cannot be written."""
+        if self.audit_log is None or not self.audit_log.is_refusing:
+            return False
+        if event.policy.kind not in ("read", "write"):
+            # Logins and administrative requests are still served, because the member's own log records them.
+            return False
+        return not event.policy.logs_only_denials and self._matches_rules(event, event.describe())
+
+    def end_as_refused(self, event: Event) -> None:
+        """Count an unloggable event, and end it without a line."""
+        assert self.audit_log is not None
+        self.audit_log.refused += 1
+        event.end(CANNOT_AUDIT, is_logged=False)
+
+    def log_start(self, event: Event) -> None:
+        """Log at once that a streamed response has started."""
+        lines: list[str] = []
+        self._log(event, event.describe(), {"outcome": "started"}, lines)
+        if lines and self.audit_log is not None:
+            self.audit_log.add(lines)
+
+    def add_ended(self, event: Event) -> None:
+        """Add an event to the next batch, and make sure that the batch gets flushed."""
+        is_first = not self._ended
+        self._ended.append(event)
+        logs_at_once = event.policy.logs_at_once or self.audit_log is None
+        if logs_at_once or len(self._ended) >= FLUSH_EVENTS:
+            self.flush()
+        elif is_first:
+            asyncio.get_running_loop().call_later(FLUSH_SECONDS, self.flush)
+
+    def flush(self) -> None:
+        """Pass the lines of the ended events to the audit log."""
+        ended = self._ended
+        self._ended = []
+
+        lines: list[str] = []
+        failures = 0
+        for event in ended:
+            try:
+                self._log_ended(event, lines)
+            except Exception:  # a bug here must not keep the responses of other requests from being sent
+                log.exception("could not describe a request for the audit log")
+                failures += 1
+
+        if self.audit_log is not None:
+            self.audit_log.dropped += failures
+            self.audit_log.add(lines)
+
+    # Selecting and routing. `lines` collects the lines that go to the audit log together.
+
+    def _log_ended(self, event: Event, lines: list[str]) -> None:
+        has_succeeded = event.error is None
+        if has_succeeded and event.policy.logs_every_put:
+            assert self.audit_log is not None
+            line = plain_put_line(event, self.audit_log.member)
+            if line is not None:
+                lines.append(line)
+                return
+        if has_succeeded and event.policy.action.endswith("/PutMany"):
+            return  # each of its puts is an event of its own
+
+        description = event.describe()
+        self._log(event, description, outcome_fields(event, description), lines)
+
+    def _log(self, event: Event, description: Description, outcome: dict[str, Any], lines: list[str]) -> None:
+        action = event.policy.action
+        if description.kind == "admin":
+            record(action, **event_fields(event, description, outcome))  # writes to both logs at once
+            return
+        if not self._matches_rules(event, description, is_denied=outcome["outcome"] == "denied"):
+            return
+
+        assert self.audit_log is not None
+        fields = {"kind": description.kind, "action": action, **event_fields(event, description, outcome)}
+        # Logins are served even while the audit log fails, so that root can get in.
+        if description.kind == "login" and self.audit_log.is_refusing:
+            member_log.info("audit", **fields)
+        # The line at the end of a streamed response has the time of that end.
+        time = timestamp() if event.is_streaming else event.arrived_at
+        lines.append(self.audit_log.line(time, fields))
+
+    def _matches_rules(self, event: Event, description: Description, *, is_denied: bool = False) -> bool:
+        """Whether the audit rules select any of the key ranges that the request reads or writes."""
+        if self.audit_log is None:
+            return False
+
+        accesses = description.accesses or [no_key(description.kind)]
+        if description.is_truncated:  # the part that was not described may name any key
+            accesses = [any_key(description.kind), any_key("read")]
+        settings = self.audit_log.settings
+        for kind, low, high in accesses:
+            if settings.wants(kind, event.user, low, high):
+                return True
+            if is_denied and settings.wants("denied", event.user, low, high):
+                return True
+        return False

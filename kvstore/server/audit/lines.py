@@ -1,0 +1,118 @@
+"""What the line of an audit event contains: the caller, the request and the outcome. For example:
+
+{"ts":"...","member":"a","kind":"write","action":"etcdserverpb.KV/Put","user":"ann","address":"...",
+ "request":{"key":"k"},"outcome":"ok","revision":7}
+"""
+
+from functools import lru_cache
+from json.encoder import encode_basestring_ascii as quoted
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.common.idempotency import KEY_LENGTH_MAX
+from kvstore.pb.rpc_pb2 import PutRequest, ResponseHeader
+from kvstore.server.audit.describe import TEXT_MAX, Description
+from kvstore.server.audit.event import Event
+from kvstore.server.audit.outcomes import outcome_of, outcome_of_attempts
+from kvstore.server.audit.record import address_of
+from kvstore.server.audit.stream import encode
+
+# Only the first bytes of a response are kept, so they are decoded by hand:
+#     _HEADER_TAG, the header's length (1 byte), the ResponseHeader, the other fields
+_HEADER_TAG: Final = b"\x0a"
+_LENGTH_OFFSET: Final = 1
+_HEADER_OFFSET: Final = 2
+_SUCCEEDED: Final = b"\x10\x01"  # follows the header in the response of a txn whose compares have held
+
+
+def event_fields(event: Event, description: Description, outcome: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of the event's line, from "user" on."""
+    fields = _caller_fields(event.user, event.address, event.forwarded_for)
+    if event.idempotency_key:
+        fields["idempotency_key"] = event.idempotency_key[:KEY_LENGTH_MAX]
+    fields["request"] = description.fields
+    if description.is_truncated:
+        fields["truncated"] = True
+    fields |= outcome
+    return fields
+
+
+def _caller_fields(user: str, peer: str, forwarded_for: str) -> dict[str, Any]:
+    fields = {"user": user[:TEXT_MAX], "address": address_of(peer)}
+    if forwarded_for:
+        fields["forwarded_for"] = forwarded_for[-TEXT_MAX:]  # keep the end, which the nearest proxy has written
+    return fields
+
+
+# The outcome
+
+
+def outcome_fields(event: Event, description: Description) -> dict[str, Any]:
+    """Return the field "outcome" of an ended event, and its details."""
+    if event.error is None:
+        return _success_fields(event.policy.action, event.response_head)
+
+    outcome = outcome_of(event.error, event.policy.kind)
+    # The method may write, but this request (a txn, for example) only reads, so its outcome is not in doubt.
+    if description.kind == "read" and outcome["outcome"] == "unknown":
+        return outcome_of(event.error, "read")
+    return outcome
+
+
+def _success_fields(action: str, response_head: bytes) -> dict[str, Any]:
+    fields: dict[str, Any] = {"outcome": "ok"}
+    revision = _revision_of(response_head)
+    if revision:
+        fields["revision"] = revision
+    if action.endswith("/Txn"):
+        fields["succeeded"] = _has_txn_succeeded(response_head)
+    elif action.endswith("/CompleteMany"):
+        fields |= outcome_of_attempts(response_head)
+    return fields
+
+
+def _revision_of(response_head: bytes) -> int:
+    """Return the revision in a response's header, or 0 if the response has no header."""
+    if not response_head.startswith(_HEADER_TAG):
+        return 0
+    header_end = _HEADER_OFFSET + response_head[_LENGTH_OFFSET]
+    try:
+        return ResponseHeader.FromString(response_head[_HEADER_OFFSET:header_end]).revision
+    except DecodeError:  # the first field of this response is not a header
+        return 0
+
+
+def _has_txn_succeeded(response_head: bytes) -> bool:
+    has_header = response_head.startswith(_HEADER_TAG)
+    header_end = _HEADER_OFFSET + response_head[_LENGTH_OFFSET] if has_header else 0
+    return response_head.startswith(_SUCCEEDED, header_end)
+
+
+# The fast path for puts
+
+
+def plain_put_line(event: Event, member: str) -> str | None:
+    """Return the whole line of a successful put, or None if the put has options or an unusual key."""
+    put = PutRequest.FromString(event.request)
+    if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease:
+        return None
+    key = put.key
+    if len(key) > TEXT_MAX or not key.isascii():
+        return None
+
+    revision = _revision_of(event.response_head)
+    origin = _encode_origin(member, event.policy.action, event.user, event.address, event.forwarded_for)
+    if event.idempotency_key:
+        origin = f'{origin},"idempotency_key":{quoted(event.idempotency_key[:KEY_LENGTH_MAX])}'
+    return (
+        f'{{"ts":"{event.arrived_at}",{origin},'
+        f'"request":{{"key":{quoted(key.decode())}}},"outcome":"ok","revision":{revision}}}'
+    )
+
+
+@lru_cache(maxsize=1024)
+def _encode_origin(member: str, action: str, user: str, peer: str, forwarded_for: str) -> str:
+    """Encode the fields that all puts of one caller share, as JSON without the braces."""
+    fields = {"member": member, "kind": "write", "action": action, **_caller_fields(user, peer, forwarded_for)}
+    return encode(fields).removeprefix("{").removesuffix("}")

@@ -1,0 +1,122 @@
+"""Both sides of the RPC HashRanges, by which members hash ranges of their keys for comparison.py.
+
+    request                          response
+    key=a                            a hash for each of the next ranges from a on; the member chooses their ends
+    key=a, ends=[f, m]               a hash for [a, f), and one for [f, m)
+    key=a, ends=[f], by_key=True     a hash for each key in [a, f)
+
+No hashes are stored: they are computed on request, using at most half a core.
+"""
+
+import asyncio
+from contextlib import aclosing
+from typing import Final, final
+
+from kvstore.errors import COMPACTED, MALFORMED, TIMEOUT_CONNECTION_LOST, KvError
+from kvstore.mvcc.history.erasing import comparable_view
+from kvstore.mvcc.range_hash import hash_keys, hash_ranges
+from kvstore.mvcc.store import ReadView
+from kvstore.pb.peer_pb2 import HashRangesRequest, HashRangesResponse
+from kvstore.server.members.leader_calls import HASH_RANGES, LeaderCalls, query
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+
+RANGES_MAX: Final = 64  # maximum number of ranges compared per request
+ENDS_BYTES_MAX: Final = 1 << 20  # maximum total size of the range end keys in one request
+KEYS_MAX: Final = 10_000  # maximum number of keys hashed individually in one range
+KEYS_BYTES_MAX: Final = 1 << 20
+RESPONSE_SECONDS: Final = 60.0
+# Calls to a member that has just restarted fail for up to 1.2 s, until the channel's reconnect backoff ends.
+RECONNECT_ATTEMPTS: Final = 12
+RECONNECT_PAUSE_SECONDS: Final = 0.25
+FIRST_KEY: Final = b""
+_NO_END: Final = b""  # as the end of a range
+
+
+@final
+class RangeHashes:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._hashing = asyncio.Lock()  # only one hash is computed at a time
+        calls.methods[HASH_RANGES] = self._serve_hash_ranges
+
+    # The other members' hashes
+
+    async def query_others(self, request: HashRangesRequest) -> dict[int, HashRangesResponse | KvError]:
+        """Return the response or the error of every other member."""
+        members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
+        # Wait for a reconnect only on the first request. Otherwise a member that is down would delay every request.
+        is_first = request.key == FIRST_KEY and not request.by_key
+        query_member = self._query_until_connected if is_first else self._query_member
+        responses = await asyncio.gather(*[query_member(member, request) for member in members])
+        return dict(zip(members, responses, strict=True))
+
+    async def _query_until_connected(self, member: int, request: HashRangesRequest) -> HashRangesResponse | KvError:
+        for _ in range(RECONNECT_ATTEMPTS):
+            response = await self._query_member(member, request)
+            if response != TIMEOUT_CONNECTION_LOST:
+                return response
+            await asyncio.sleep(RECONNECT_PAUSE_SECONDS)
+        return await self._query_member(member, request)
+
+    async def _query_member(self, member: int, request: HashRangesRequest) -> HashRangesResponse | KvError:
+        raw = request.SerializeToString()
+        response = await query(self._calls.ask, member, HASH_RANGES, raw, RESPONSE_SECONDS, HashRangesResponse)
+        if isinstance(response, KvError):
+            return response
+        if not request.by_key and len(response.ranges) != len(request.ends):
+            return MALFORMED
+        return response
+
+    # This member's hashes
+
+    async def _serve_hash_ranges(self, raw: bytes) -> bytes:
+        """Serve the RPC HashRanges. Raises KvError."""
+        request = HashRangesRequest.FromString(raw)
+        store = self._replica.store
+        if request.revision > store.current_revision or request.erasures > store.erasures:
+            await self._replica.linearizable()  # catch up with the caller, which has applied more entries
+        return (await self.hash_locally(request)).SerializeToString()
+
+    async def hash_locally(self, request: HashRangesRequest) -> HashRangesResponse:
+        async with self._hashing:
+            with await comparable_view(self._replica.store) as view:
+                if view.erasures != request.erasures:
+                    # An erasure changes past values as a compaction does, so the hashes are not comparable.
+                    raise COMPACTED.fresh()
+                if request.by_key:
+                    return await _hash_each_key(view, request)
+                return await _hash_each_range(view, request)
+
+
+async def _hash_each_key(view: ReadView, request: HashRangesRequest) -> HashRangesResponse:
+    """Hash each key of one range. In the response, the `end` of each item is the key."""
+    response = HashRangesResponse()
+    size = 0
+    end = request.ends[0] if request.ends else _NO_END
+    async with aclosing(hash_keys(view, request.key, end, request.compact_revision, request.revision)) as keys:
+        async for key_hash in keys:
+            if len(response.ranges) >= KEYS_MAX or size >= KEYS_BYTES_MAX:
+                response.more = True
+                break
+            if key_hash.versions or key_hash.damaged:
+                response.ranges.add(end=key_hash.key, hash=key_hash.hash, damaged=key_hash.damaged)
+                size += len(key_hash.key)
+    return response
+
+
+async def _hash_each_range(view: ReadView, request: HashRangesRequest) -> HashRangesResponse:
+    """Hash the requested ranges. If the request names no ends, this member chooses the ranges."""
+    response = HashRangesResponse()
+    size = 0
+    ends = list(request.ends)
+    async with aclosing(hash_ranges(view, request.key, ends, request.compact_revision, request.revision)) as ranges:
+        async for range_hash in ranges:
+            response.ranges.add(end=range_hash.end, hash=range_hash.hash, damaged=range_hash.damaged)
+            size += len(range_hash.end)
+            is_full = len(response.ranges) >= RANGES_MAX or size >= ENDS_BYTES_MAX
+            if is_full and not ends:
+                break
+    return response

@@ -1,0 +1,136 @@
+"""Compares the members by one hash over all of their keys, which each member computes for the RPC HashKV.
+
+Only hashes with the same revision, compact revision and number of erasures are compared; a member that differs in one
+of these is left out. The majority's data is considered correct.
+
+Before a member hashes, it checks that its own rows are consistent. If they are not, it responds with the error CORRUPT.
+"""
+
+import asyncio
+from typing import Final, final
+
+import structlog
+
+from kvstore.common.histogram import HASHES_BY_REVISION
+from kvstore.errors import CORRUPT, KvError
+from kvstore.mvcc.hash import corrupt_key, hash_kv
+from kvstore.mvcc.history.erasing import comparable_view
+from kvstore.mvcc.store import StoreCorrupt
+from kvstore.pb.peer_pb2 import MemberHash
+from kvstore.pb.rpc_pb2 import HashKVRequest
+from kvstore.server.maintenance.comparison import dissenting_members
+from kvstore.server.members.leader_calls import HASH_KV, LeaderCalls, parse_request, query
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+
+log = structlog.get_logger(__name__)
+
+RESPONSE_SECONDS: Final = 600.0  # a member may need this long to read all of its data
+START_SECONDS: Final = 60.0  # timeout for peers' responses at startup; the member does not serve meanwhile
+_CURRENT_REVISION: Final = 0  # as the revision to hash
+
+
+@final
+class StoreHashes:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._hashing = asyncio.Lock()  # only one hash is computed at a time
+        calls.methods[HASH_KV] = self.serve_hash_kv
+
+    # Comparing
+
+    async def find_corrupt_members(self) -> set[int]:
+        """Return the members that are inconsistent or differ from the majority.
+
+        Raises KvError if the revision is compacted before this member has hashed it.
+        """
+        own_id = self._replica.member_id
+        revision = self._replica.store.current_revision
+        try:
+            own = await self._hash_locally(revision)
+        except KvError as error:
+            if error != CORRUPT:
+                raise
+            # Without a hash of this member there is nothing to compare, but others may be inconsistent too.
+            return {own_id} | _inconsistent_members(await self._query_others(revision, RESPONSE_SECONDS))
+
+        responses = await self._query_others(revision, RESPONSE_SECONDS)
+        hashes = _comparable_hashes(own, responses) | {own_id: own.hash}
+        corrupt = _inconsistent_members(responses) | dissenting_members(hashes, len(self._peers.table()))
+        log.info("compared the members", revision=revision, members=len(hashes), corrupt=len(corrupt))
+        return corrupt
+
+    async def check_at_start(self) -> None:
+        """Compare this member with the peers that respond in time. Raises StoreCorrupt if it must not serve."""
+        try:
+            own = await self._hash_locally(_CURRENT_REVISION)
+        except KvError as error:
+            raise self._corruption_error("its rows are inconsistent") from error
+
+        responses = await self._query_others(own.hash_revision, START_SECONDS)
+        hashes = _comparable_hashes(own, responses)
+        dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
+        agreeing = 1 + len(hashes) - len(dissenters)  # including this member
+        log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
+        if dissenters and agreeing <= len(self._peers.table()) // 2:
+            names = ", ".join(sorted(dissenters))
+            raise self._corruption_error(f"at revision {own.hash_revision} it differs from that of {names}")
+
+    def _corruption_error(self, what: str) -> StoreCorrupt:
+        return StoreCorrupt(
+            f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. Start it "
+            "with --repair-from-peers: it will copy its peers' data and keep its own log"
+        )
+
+    # Hashing
+
+    async def serve_hash_kv(self, request: bytes) -> bytes:
+        """Serve the RPC HashKV. Raises KvError: CORRUPT if this member's store is inconsistent."""
+        revision = parse_request(HashKVRequest, request).revision
+        if revision > self._replica.store.current_revision:
+            await self._replica.linearizable()  # catch up with the caller, which has applied that revision
+        return (await self._hash_locally(revision)).SerializeToString()
+
+    async def _hash_locally(self, revision: int) -> MemberHash:
+        async with self._hashing:
+            with await comparable_view(self._replica.store) as view:
+                key = await corrupt_key(view)
+                if key is not None:
+                    log.error(
+                        "the store is internally inconsistent", key_bytes=len(key), revision=view.current_revision
+                    )
+                    raise CORRUPT.fresh()
+                with HASHES_BY_REVISION.time():
+                    value, compact_revision, hash_revision = await hash_kv(view, revision)
+                return MemberHash(
+                    header=self._replica.header_message(view.current_revision),
+                    hash=value,
+                    compact_revision=compact_revision,
+                    hash_revision=hash_revision,
+                    erasures=view.erasures,
+                )
+
+    async def _query_others(self, revision: int, timeout: float) -> dict[int, MemberHash | KvError]:
+        members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
+        request = HashKVRequest(revision=revision).SerializeToString()
+        queries = [query(self._calls.ask, member, HASH_KV, request, timeout, MemberHash) for member in members]
+        return dict(zip(members, await asyncio.gather(*queries), strict=True))
+
+
+def _inconsistent_members(responses: dict[int, MemberHash | KvError]) -> set[int]:
+    return {member for member, response in responses.items() if response == CORRUPT}
+
+
+def _comparable_hashes(own: MemberHash, responses: dict[int, MemberHash | KvError]) -> dict[int, int]:
+    """Return the hashes that have the same revision, compact revision and number of erasures as `own`."""
+    hashes = {}
+    for member, response in responses.items():
+        if isinstance(response, MemberHash) and _scope(response) == _scope(own):
+            hashes[member] = response.hash
+    return hashes
+
+
+def _scope(member_hash: MemberHash) -> tuple[int, int, int]:
+    return member_hash.hash_revision, member_hash.compact_revision, member_hash.erasures
