@@ -2,7 +2,7 @@
 
 Each source is a layer, which maps flags to their text and its origin. From the lowest precedence to the highest:
 
-    the client's variable for a token file
+    KVSTORE_TOKEN_FILE
     the config file
     KVSTORE_URL, only if no other layer says where the members are
     the ETCDCTL_ variables
@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE, parse_endpoints
+from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE, ClientUrl, parse_endpoints
 from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, Values, check_known, variables
 
 
@@ -86,21 +86,24 @@ class Settings:
 def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
     """Merge the command-line options (`flags`), the environment and the config file. Raises SettingsError."""
     layers = _with_one_identity(_layers(flags, environment))
-    values = Values(OPTIONS, _merge_with_url(layers))
+    values = Values(OPTIONS, _merged(_with_url_expanded(layers)))
 
     endpoints = _discover_endpoints(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
+
     cert = _readable_file(values, "cert")
     key = _readable_file(values, "key")
     if (cert is None) != (key is None):
         raise SettingsError("--cert and --key must be given together")
+
     user = values.text("user")
     password = values.text("password")
     if password and not user:
         raise values.error("password", "also requires --user")
     if not password:  # as in etcdctl, --user may be NAME:PASSWORD unless --password is given
         user, _, password = user.partition(":")
+
     return Settings(
         endpoints=endpoints,
         dial_timeout=_timeout(values, "dial-timeout"),
@@ -114,79 +117,6 @@ def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Setting
         password=password,
         token_file=_readable_file(values, "token-file"),
     )
-
-
-def _layers(flags: Mapping[str, str], environment: Mapping[str, str]) -> list[RawValues]:
-    """Return the options of each source. A later layer overrides an earlier one."""
-    explicit_layers = [variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES]
-    explicit_layers.append({flag: RawValue(text, f"--{flag}") for flag, text in flags.items() if text})
-    file_layer = _read_config_file(Values(OPTIONS, _merged(explicit_layers)), environment)
-
-    layers = []
-    if token_file := environment.get(TOKEN_FILE_VARIABLE):
-        layers.append({"token-file": RawValue(token_file, TOKEN_FILE_VARIABLE)})
-    layers.append(file_layer)
-    url = environment.get(URL_VARIABLE)
-    if url and not _has_any(file_layer | _merged(explicit_layers), "endpoints", "discovery-srv"):
-        layers.append({"endpoints": RawValue(url, URL_VARIABLE)})
-    return layers + explicit_layers
-
-
-def _merged(layers: list[RawValues]) -> RawValues:
-    return {flag: value for layer in layers for flag, value in layer.items()}
-
-
-def _has_any(layer: RawValues, *flags: str) -> bool:
-    return any(flag in layer for flag in flags)
-
-
-def _without(layer: RawValues, *flags: str) -> RawValues:
-    return {flag: value for flag, value in layer.items() if flag not in flags}
-
-
-def _with_one_identity(layers: list[RawValues]) -> list[RawValues]:
-    """Return the layers with only one way to authenticate: either a user or a token file.
-
-    The highest layer that sets one of them decides. Raises SettingsError if that layer sets both.
-    """
-    identities = [layer for layer in layers if _has_any(layer, "user", "token-file")]
-    if not identities:
-        return layers
-
-    highest = identities[-1]
-    if "token-file" not in highest:
-        return [_without(layer, "token-file") for layer in layers]
-    if "user" in highest:
-        raise SettingsError(f"{highest['user'].origin} and {highest['token-file'].origin} cannot be used together")
-    return [_without(layer, "user", "password") for layer in layers]
-
-
-def _merge_with_url(layers: list[RawValues]) -> RawValues:
-    """Merge the layers, and expand a URL in --endpoints, which may also name credentials and TLS files.
-
-    The options in the URL override those of lower layers, but not those of the URL's own layer or of higher ones.
-    """
-    merged = _merged(layers)
-    if "endpoints" not in merged or "discovery-srv" in merged:
-        return merged
-
-    text, origin = merged["endpoints"]
-    try:
-        url = parse_endpoints(text, has_tls=_has_any(merged, "cacert", "cert"))
-    except ValueError as error:
-        raise SettingsError(f"{origin}: {error}") from None
-
-    url_layer_index = max(index for index, layer in enumerate(layers) if "endpoints" in layer)
-    weaker = _merged(layers[:url_layer_index])
-    stronger = _merged(layers[url_layer_index:])
-    url_texts = {flag: str(path) for flag, path in url.files.items()}
-    url_has_identity = url.user or url.token_file
-    if url_has_identity and not _has_any(stronger, "user", "token-file"):
-        weaker = _without(weaker, "user", "password", "token-file")
-        url_texts |= {"user": url.user, "password": url.password, "token-file": str(url.token_file or "")}
-
-    url_options = {flag: RawValue(part, origin) for flag, part in url_texts.items() if part}
-    return weaker | url_options | stronger | {"endpoints": RawValue(",".join(url.endpoints), origin)}
 
 
 def _discover_endpoints(values: Values) -> tuple[str, ...]:
@@ -218,18 +148,103 @@ def _readable_file(values: Values, flag: str) -> Path | None:
     return path
 
 
-def _read_config_file(values: Values, environment: Mapping[str, str]) -> RawValues:
-    path = values.path("config")
+def _layers(flags: Mapping[str, str], environment: Mapping[str, str]) -> list[RawValues]:
+    """Return the options of each source, from the lowest precedence to the highest."""
+    command_line = {flag: RawValue(text, f"--{flag}") for flag, text in flags.items() if text}
+    etcdctl_variables, kvctl_variables = (variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES)
+    explicit = etcdctl_variables | kvctl_variables | command_line
+
+    config_file = _file_layer(Values(OPTIONS, explicit).path("config"), environment)
+    token_variable = _variable_layer("token-file", TOKEN_FILE_VARIABLE, environment)
+    has_endpoints = _has_any(config_file | explicit, "endpoints", "discovery-srv")
+    url_variable = {} if has_endpoints else _variable_layer("endpoints", URL_VARIABLE, environment)
+    return [token_variable, config_file, url_variable, etcdctl_variables, kvctl_variables, command_line]
+
+
+def _variable_layer(flag: str, variable: str, environment: Mapping[str, str]) -> RawValues:
+    text = environment.get(variable)
+    return {flag: RawValue(text, variable)} if text else {}
+
+
+def _file_layer(path: Path | None, environment: Mapping[str, str]) -> RawValues:
+    """Read the file of --config. Without a `path`, read the default file if it exists."""
     if path is None:
         path = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "kvctl.yaml")
         if not path.exists():
             return {}
-    from kvstore.settings.file import as_text, read_lines
+    from kvstore.settings.file import as_text, read_mapping  # imported lazily, because YAML is slow to load
 
     options = {}
-    for key, value in read_lines(path, "--config").items():
+    for key, value in read_mapping(path, "--config").items():
         flag = key.replace("_", "-")
         origin = f"{key} in {path}"
         check_known(OPTIONS, flag, origin)
         options[flag] = RawValue(as_text(value, origin), origin)
     return {flag: value for flag, value in options.items() if value.text}
+
+
+def _with_one_identity(layers: list[RawValues]) -> list[RawValues]:
+    """Return the layers with only one way to authenticate: either a user or a token file.
+
+    The highest layer that sets one of them decides. Raises SettingsError if that layer sets both.
+    """
+    identities = [layer for layer in layers if _has_any(layer, "user", "token-file")]
+    if not identities:
+        return layers
+
+    highest = identities[-1]
+    if "token-file" not in highest:
+        return [_without(layer, "token-file") for layer in layers]
+    if "user" in highest:
+        raise SettingsError(f"{highest['user'].origin} and {highest['token-file'].origin} cannot be used together")
+    return [_without(layer, "user", "password") for layer in layers]
+
+
+def _with_url_expanded(layers: list[RawValues]) -> list[RawValues]:
+    """Split a URL in --endpoints into options, which rank just below the layer that has the URL.
+
+    For example, --endpoints=kvstore://ann:secret@db:2379 overrides the user of the config file, but not --user.
+    """
+    options = _merged(layers)
+    if "endpoints" not in options or "discovery-srv" in options:
+        return layers
+
+    text, origin = options["endpoints"]
+    try:
+        url = parse_endpoints(text, has_tls=_has_any(options, "cacert", "cert"))
+    except ValueError as error:
+        raise SettingsError(f"{origin}: {error}") from None
+
+    lower, higher = _split_at_endpoints(layers)
+    if not _has_any(higher, "user", "token-file"):
+        lower = _with_url_identity(lower, url, origin)
+    tls_files = {flag: RawValue(str(path), origin) for flag, path in url.files.items()}
+    higher["endpoints"] = RawValue(",".join(url.endpoints), origin)
+    return [lower, tls_files, higher]
+
+
+def _split_at_endpoints(layers: list[RawValues]) -> tuple[RawValues, RawValues]:
+    """Return the options from below the layer that decides the endpoints, and those from that layer up."""
+    position = max(index for index, layer in enumerate(layers) if "endpoints" in layer)
+    return _merged(layers[:position]), _merged(layers[position:])
+
+
+def _with_url_identity(layer: RawValues, url: ClientUrl, origin: str) -> RawValues:
+    """Replace the layer's credentials with those of the URL, if the URL has any."""
+    if not url.user and not url.token_file:
+        return layer
+    credentials = {"user": url.user, "password": url.password, "token-file": url.token_file}
+    identity = {flag: RawValue(str(value), origin) for flag, value in credentials.items() if value}
+    return _without(layer, "user", "password", "token-file") | identity
+
+
+def _merged(layers: list[RawValues]) -> RawValues:
+    return {flag: value for layer in layers for flag, value in layer.items()}
+
+
+def _has_any(layer: RawValues, *flags: str) -> bool:
+    return any(flag in layer for flag in flags)
+
+
+def _without(layer: RawValues, *flags: str) -> RawValues:
+    return {flag: value for flag, value in layer.items() if flag not in flags}

@@ -13,11 +13,16 @@ from kvstore.rpc.certificate_policy import Allowed
 from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions, reload_all
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
+from kvstore.settings.tls_protocol import TlsProtocol
 
 
 def _is_self_signed(files: TlsFiles) -> bool:
     """Return whether the member generates the certificate itself, for --auto-tls or --peer-auto-tls."""
     return files.generated_years != 0
+
+
+def _versions(protocol: TlsProtocol) -> TlsVersions:
+    return TlsVersions(minimum=protocol.min_version, maximum=protocol.max_version, ciphers=protocol.ciphers)
 
 
 def server_tls(files: TlsFiles | None) -> ServerTls | None:
@@ -31,7 +36,7 @@ def server_tls(files: TlsFiles | None) -> ServerTls | None:
         crl_file=files.crl_file,
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
         of_its_address=files.of_its_address,  # whether a certificate must name the address that it connects from
-        versions=TlsVersions(minimum=files.minimum, maximum=files.maximum, ciphers=files.ciphers),
+        versions=_versions(files.protocol),
     )
 
 
@@ -58,7 +63,7 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
         crl_file=files.crl_file,
         verify=not _is_self_signed(files),  # no CA can vouch for the peers' self-signed certificates
         allowed=Allowed(names=files.allowed_names, hosts=files.allowed_hosts),
-        versions=TlsVersions(minimum=files.minimum, maximum=files.maximum, ciphers=files.ciphers),
+        versions=_versions(files.protocol),
     )
 
 

@@ -82,9 +82,9 @@ def audit_settings(values: Values) -> AuditSettings | None:
 
 
 def _read_rules(policy: Path) -> tuple[AuditRule, ...]:
-    from kvstore.settings.file import read_lines  # imported lazily, because YAML is slow to load
+    from kvstore.settings.file import read_mapping  # imported lazily, because YAML is slow to load
 
-    document = read_lines(policy, "--audit-policy-file")
+    document = read_mapping(policy, "--audit-policy-file")
     rules = document.get("rules")
     if set(document) != {"rules"} or not isinstance(rules, list):
         raise SettingsError(f"--audit-policy-file: {policy} must contain a list named `rules`, and nothing else")

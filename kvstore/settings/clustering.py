@@ -6,8 +6,10 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
+from kvstore.settings.listeners import listen_urls
 from kvstore.settings.values import Values
 
+JOINING_PEER_LISTENER: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
 _NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-cluster"
 
 
@@ -20,14 +22,39 @@ class Discovery:
     dns: str = ""  # the DNS server; "" uses the system's resolvers
 
 
-def check_unix_peers(values: Values) -> None:
+@dataclass(frozen=True, slots=True)
+class PeerAddresses:
+    """Where a member's peers reach it, and where it looks for them."""
+
+    listen_urls: tuple[str, ...]
+    advertise_urls: tuple[str, ...]  # empty if the member discovers its own address while it joins
+    join_urls: tuple[str, ...]
+    discovery: Discovery
+    joins: bool  # --join or --discovery-srv is set
+
+
+def peer_addresses(values: Values) -> PeerAddresses:
+    _check_unix_peers(values)
+    join_urls = _join_urls(values)
+    discovery = _srv_discovery(values)
+    joins = bool(join_urls or discovery.domain)
+
+    listen_peer_urls = listen_urls(values, "listen-peer-urls")
+    if joins and not values.given("listen-peer-urls"):
+        listen_peer_urls = (JOINING_PEER_LISTENER,)
+    discovers_own_address = joins and not values.given("initial-advertise-peer-urls")
+    advertise_urls = () if discovers_own_address else values.urls("initial-advertise-peer-urls")
+    return PeerAddresses(listen_peer_urls, advertise_urls, join_urls, discovery, joins)
+
+
+def _check_unix_peers(values: Values) -> None:
     urls = (*values.urls("listen-peer-urls"), *values.urls("initial-advertise-peer-urls"))
     for flag in ("join", "discovery-srv"):
         if values.text(flag) and any(map(unix_path, urls)):
             raise values.error(flag, _NO_UNIX_PEERS)
 
 
-def join_urls(values: Values) -> tuple[str, ...]:
+def _join_urls(values: Values) -> tuple[str, ...]:
     """Return the peer URLs of --join. An address without a scheme gets the scheme of this member's peer port."""
     own_url = values.urls("listen-peer-urls")[0]
     scheme, _, _ = own_url.partition("://")
@@ -44,7 +71,7 @@ def join_urls(values: Values) -> tuple[str, ...]:
     return urls
 
 
-def srv_discovery(values: Values) -> Discovery:
+def _srv_discovery(values: Values) -> Discovery:
     discovery = Discovery(
         domain=values.text("discovery-srv"),
         name=values.text("discovery-srv-name"),
@@ -56,11 +83,11 @@ def srv_discovery(values: Values) -> Discovery:
     return discovery
 
 
-def bootstrap_expect(values: Values, peers_to_join: tuple[str, ...], discovery: Discovery) -> int:
+def bootstrap_expect(values: Values, peers: PeerAddresses) -> int:
     """Return how many members bootstrap the cluster together, or 0 if the flag is not set."""
     count = values.integer("bootstrap-expect", low=0, high=100)
-    listed_count = len(set(peers_to_join))
-    if count > 0 and count != listed_count and not discovery.domain:
+    listed_count = len(set(peers.join_urls))
+    if count > 0 and count != listed_count and not peers.discovery.domain:
         raise values.error(
             "bootstrap-expect",
             f"--join must list the peer addresses of all {count} members that bootstrap the cluster, including this "

@@ -1,44 +1,33 @@
-"""Builds a member's configuration, and rejects settings that conflict or that lack another setting."""
+"""Builds a member's configuration, and rejects settings that conflict or that lack another setting.
+
+    config = resolve({"name": "m1"}, {"KVSTORE_HEARTBEAT_INTERVAL": "50"})
+    config.data_dir            # m1.kvstore
+    config.heartbeat_interval  # 50
+
+`ServerConfig` lists the settings, and `_build` maps the flags to them in the same order.
+"""
 
 import os
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from kvstore.auth.settings import AuthSettings, parse_auth_token
-from kvstore.common.durations import UNIT_SECONDS
-from kvstore.common.locations import parse_location
+from kvstore.auth.settings import AuthSettings
 from kvstore.common.memory_budget import LIMIT_MIN
-from kvstore.common.redaction import redact_urls
+from kvstore.settings import parsers
 from kvstore.settings.audit import AuditSettings, audit_settings
-from kvstore.settings.clustering import (
-    Discovery,
-    bootstrap_expect,
-    check_unix_peers,
-    initial_cluster,
-    join_urls,
-    srv_discovery,
-)
+from kvstore.settings.clustering import Discovery, bootstrap_expect, initial_cluster, peer_addresses
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX
-from kvstore.settings.listeners import CLIENT_LISTENERS, PEER_LISTENERS, check_listeners, listen_urls
-from kvstore.settings.oidc import oidc_options, second_oidc_options
+from kvstore.settings.listeners import check_advertised, check_listeners, listen_urls
 from kvstore.settings.sources import merge_sources
-from kvstore.settings.tls import TlsFiles, tls_files
-from kvstore.settings.values import SettingsError, Values
+from kvstore.settings.tls import CLIENT, PEER, TlsFiles, TlsFlags
+from kvstore.settings.values import Values
 
-MEMBER_NAME_MAX: Final = 256
-SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes per second; at a lower rate a snapshot would never finish
 STORE_CACHE_BYTES_MIN: Final = 1 << 20  # a lower number was probably meant as megabytes
 STORE_OPEN_FILES_MIN: Final = 20  # RocksDB's minimum
 HEARTBEATS_PER_ELECTION: Final = 5  # etcd's rule: an election timeout is at least this many heartbeats
 ELECTION_TIMEOUT_MS_MAX: Final = 50_000
-JOINING_PEER_LISTENER: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
-# The default interval of watch progress notifications; as in etcd, 0 means this default.
-PROGRESS_SECONDS: Final = 600.0
-_INTERVAL_SECONDS_MIN: Final = 0.1  # for hash checks and progress notifications; a shorter interval is raised to this
-_BARE_NUMBER: Final = re.compile(r"[\d.]+")  # such as 7 or 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +44,8 @@ class ServerConfig:
 
     name: str = "default"
     data_dir: Path = Path("default.kvstore")
+
+    # --- Ports
     listen_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     listen_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
     listen_client_http_urls: tuple[str, ...] = ()  # these serve HTTP/1.1; if set, listen_client_urls serve only gRPC
@@ -66,22 +57,27 @@ class ServerConfig:
     cors: frozenset[str] = frozenset()  # origins whose web pages may use the HTTP API; "*" allows all
     host_whitelist: frozenset[str] = frozenset(("*",))  # Host headers that are accepted on ports without TLS
     relays: int = 0  # the number of child processes that handle client sockets and TLS
-    rpc: str = ""  # the gRPC implementation, one of kvstore.rpc.FRONTS; "" selects the default
+    rpc: str = ""  # the gRPC implementation, such as "native" or "grpcio"; "" selects the default
     client_tls: TlsFiles | None = None
     peer_tls: TlsFiles | None = None
     advertise_client_urls: tuple[str, ...] = (LOCAL_CLIENT,)
     initial_advertise_peer_urls: tuple[str, ...] = (LOCAL_PEER,)
+
+    # --- Bootstrapping and joining
     # The name and the peer URLs of each member.
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = (("default", (LOCAL_PEER,)),)
     # True if the user set the initial cluster or its token. If so, they are checked against any existing data.
     initial_cluster_given: bool = False
-    initial_cluster_state: str = "new"
+    initial_cluster_state: str = "new"  # or "existing"
+    initial_cluster_token: str = "etcd-cluster"
     force_new_cluster: bool = False
     join: tuple[str, ...] = ()  # peer URLs of the cluster to join; if set, initial_advertise_peer_urls may be empty
     join_token: str = field(default="", repr=False)  # from `kvctl member invite`
     zone: str = ""  # members in the same zone tend to fail together
     discovery: Discovery = field(default_factory=Discovery)
     bootstrap_expect: int = 0  # how many members bootstrap the cluster together; `join` lists their URLs
+
+    # --- Membership changes
     strict_reconfig_check: bool = True
     max_learners: int = 1
     vote_after: float = 0.0  # seconds that this learner must stay caught up to be promoted; 0: never
@@ -89,10 +85,11 @@ class ServerConfig:
     demoted_forwards: bool = True  # like learner_forwards, for a learner that was once a voter
     autopilot: bool = True
     voters_max: int = 7
-    leader_priority: int = 0
     hold_feature_level: bool = False
+    leader_priority: int = 0
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
-    initial_cluster_token: str = "etcd-cluster"
+
+    # --- Raft
     heartbeat_interval: int = 100  # milliseconds; also the length of a Raft tick
     election_timeout: int = 1000  # milliseconds
     initial_election_tick_advance: bool = True
@@ -103,7 +100,9 @@ class ServerConfig:
     snapshot_catchup_bytes: int = 64 << 20
     snapshot_bytes_per_second: int = 0  # 0: the default rate
     log_segment_bytes: int = 8 << 20  # the size of one file of the Raft log
-    sync: str = "inline"
+    sync: str = "inline"  # where the log is synced: "inline" (on the event loop) or "thread"
+
+    # --- Limits
     max_txn_ops: int = 128
     max_delete_keys: int = 0  # 0: no limit
     max_response_memory_bytes: int = 0  # 0: derived from the memory that the process may use
@@ -111,28 +110,38 @@ class ServerConfig:
     store_open_files: int = 0  # 0: derived from the limit on file descriptors
     max_request_bytes: int = REQUEST_BYTES_MAX
     max_concurrent_streams: int = 2**32 - 1  # per connection
-    watch_progress_notify_interval: float = PROGRESS_SECONDS
-    auto_compaction_mode: str = "periodic"
-    auto_compaction_retention: float = 0.0  # seconds (periodic) or revisions; 0: off
-    auto_compaction_at_quota: bool = True
-    lease_checkpoint: bool = False
+    quota_backend_bytes: int = 0  # 0: the default of server/space/quota.py; negative: no limit
+
+    # --- Corruption checks
+    initial_corrupt_check: bool = False
+    corrupt_check_time: float = 0.0  # seconds; 0: never
+    compact_hash_check: bool = False
+    compact_hash_check_time: float = 60.0  # seconds
+
+    # --- Authentication
+    auth: AuthSettings = field(default_factory=AuthSettings)
+
+    # --- Backup and repair
     backup_dir: Path | None = None
     backup_url: str = ""
     backup_log_retention: float = 72 * 3600.0  # seconds; 0: the log is not shipped
     backup_key_file: Path | None = None
-    backup_on_bootstrap: str = "warn"
-    initial_corrupt_check: bool = False
-    corrupt_check_time: float = 0.0  # seconds; 0: never
+    backup_on_bootstrap: str = "warn"  # if a new cluster finds backups: "warn", "refuse" or "restore"
     repair_from_peers: bool = False
-    compact_hash_check: bool = False
-    compact_hash_check_time: float = 60.0  # seconds
-    quota_backend_bytes: int = 0  # 0: the default of server/space/quota.py; negative: no limit
-    auth: AuthSettings = field(default_factory=AuthSettings)
+
+    # --- Leases, compaction and watches
+    lease_checkpoint: bool = False
+    auto_compaction_mode: str = "periodic"  # or "revision"
+    auto_compaction_retention: float = 0.0  # seconds (periodic) or revisions; 0: off
+    auto_compaction_at_quota: bool = True
+    watch_progress_notify_interval: float = parsers.PROGRESS_SECONDS
+
+    # --- Monitoring and debugging
     measure_calls: bool = False  # --metrics=extensive
     tracing: TracingSettings | None = None
     audit: AuditSettings | None = None  # None: the audit stream is off
     log_level: str = "info"
-    log_format: str = "auto"
+    log_format: str = "auto"  # or "json" or "console"
     admin_socket: Path | None = None
     failpoints: str = ""  # not validated here, but when the process arms the failpoints
     raft_trace: Path | None = None
@@ -157,136 +166,32 @@ def resolve(
     etcd.
     """
     environment = os.environ if environment is None else environment
-    sources = merge_sources(flags, environment, defaults or {}, file_alone=file_alone)
-    config = _build(sources.values, sources.notes)
-    if "initial-cluster-token" in sources.empty_keys:
+    merged = merge_sources(flags, environment, defaults or {}, file_alone=file_alone)
+    config = _build(merged.values, merged.notes)
+    if "initial-cluster-token" in merged.empty_keys:
         # An empty token in the file means the default token. But an old data directory may have been created with a
         # literally empty token, so skip the check that the directory matches.
         return replace(config, initial_cluster_given=False)
     return config
 
 
-def _backup_url(values: Values) -> str:
-    url = values.text("backup-url").rstrip("/")
-    if url and "://" not in url:
-        raise values.error("backup-url", "must be a URL such as s3://BUCKET/FOLDER")
-    try:
-        parse_location(url)  # only to validate it
-    except ValueError as error:
-        raise SettingsError(f"--backup-url={redact_urls(url)}: {error}") from None
-    return url
-
-
-def _backup_on_bootstrap(values: Values) -> str:
-    flag = "backup-on-bootstrap"
-    has_destination = values.text("backup-url") or values.text("backup-dir")
-    if values.text(flag) != "warn" and not has_destination:
-        raise values.error(flag, "needs --backup-url or --backup-dir")
-    return values.text(flag)
-
-
-def _backup_log_retention(values: Values) -> float:
-    """Parse --backup-log-retention.
-
-    A unit is required, because a bare 7 that was meant as days would be read as seconds.
-    """
-    flag = "backup-log-retention"
-    text = values.text(flag)
-    if text != "0" and _BARE_NUMBER.fullmatch(text):
-        raise values.error(flag, f"{text} has no unit: write for example {text}h or {text}d")
-    return values.seconds(flag)
-
-
-def _compaction_retention(values: Values) -> float:
-    """Parse the auto-compaction retention. As in etcd, a bare number means hours in periodic mode."""
-    flag = "auto-compaction-retention"
-    if values.text("auto-compaction-mode") == "revision":
-        return values.integer(flag, low=0)
-    text = values.text(flag)
-    if text.isdecimal():
-        return values.integer(flag, low=0, high=100_000) * UNIT_SECONDS["h"]
-    if _BARE_NUMBER.fullmatch(text):
-        raise values.error(flag, f"{text} has no clear unit: write {text}h for hours, or for example 30m")
-    return values.seconds(flag)
-
-
-def _snapshot_rate(values: Values) -> int:
-    rate = values.integer("snapshot-bytes-per-second", low=0)
-    if 0 < rate < SNAPSHOT_PACE_MIN:
-        raise values.error(
-            "snapshot-bytes-per-second", f"{rate} must be 0 (the default rate) or at least {SNAPSHOT_PACE_MIN}"
-        )
-    return rate
-
-
-def _auth(values: Values) -> AuthSettings:
-    try:
-        jwt = parse_auth_token(values.text("auth-token"))
-    except ValueError as error:
-        raise values.error("auth-token", str(error)) from None
-    return AuthSettings(
-        jwt=jwt,
-        oidc=oidc_options(values),
-        second_oidc=second_oidc_options(values),
-        token_ttl=values.integer("auth-token-ttl", low=1),
-        bcrypt_cost=values.integer("bcrypt-cost", low=4, high=31),
-        by_certificate=values.boolean("client-cert-auth"),
-    )
-
-
-def _name(values: Values) -> str:
-    name = values.text("name")
-    has_separator = "=" in name or "," in name
-    if has_separator or not 1 <= len(name) <= MEMBER_NAME_MAX:
-        raise values.error(
-            "name",
-            f"{name!r} is not a valid member name: it must have 1 to {MEMBER_NAME_MAX} characters and no '=' or ','",
-        )
-    return name
-
-
-def _zero_or_at_least(values: Values, flag: str, minimum: int) -> int:
-    if values.integer(flag, low=0) == 0:
-        return 0
-    return values.integer(flag, minimum)
-
-
 def _build(values: Values, notes: list[str]) -> ServerConfig:
-    name = _name(values)
-    if values.given("listen-client-urls") and not values.given("advertise-client-urls"):
-        raise values.error(
-            "listen-client-urls", "--advertise-client-urls is also required, to tell clients how to reach this member"
-        )
-    heartbeat = values.integer("heartbeat-interval", low=1)
-    election = values.integer("election-timeout", low=1, high=ELECTION_TIMEOUT_MS_MAX)
-    if election < HEARTBEATS_PER_ELECTION * heartbeat:
-        raise values.error(
-            "election-timeout", f"{election} ms must be at least 5 times --heartbeat-interval ({heartbeat} ms)"
-        )
-
-    check_unix_peers(values)
-    peers_to_join = join_urls(values)
-    discovery = srv_discovery(values)
-    joins = bool(peers_to_join or discovery.domain)
-    listen_peer_urls = listen_urls(values, "listen-peer-urls")
-    if joins and not values.given("listen-peer-urls"):
-        listen_peer_urls = (JOINING_PEER_LISTENER,)
-    # A joining member can discover the address at which its peers reach it.
-    discovers_own_address = joins and not values.given("initial-advertise-peer-urls")
-    peer_urls = () if discovers_own_address else values.urls("initial-advertise-peer-urls")
-    check_listeners(values)
-    # By default, a learner that was added by hand behaves as in etcd: it stays a learner and forwards nothing.
-    requests_promotion = joins or values.given("vote-after")
-    may_forward = joins or values.given("learner-forwards")
-
+    name = parsers.member_name(values)
     data_dir = Path(values.text("data-dir") or f"{name}.kvstore")
-    client_tls = tls_files(values, prefix="", listeners=CLIENT_LISTENERS, data_dir=data_dir, notes=notes)
-    peer_tls = tls_files(values, prefix="peer-", listeners=PEER_LISTENERS, data_dir=data_dir, notes=notes)
+    check_advertised(values)
+    heartbeat = values.integer("heartbeat-interval", low=1)
+    election = _election_timeout(values, heartbeat)
+    peers = peer_addresses(values)
+    check_listeners(values)
+    client_tls = TlsFlags(CLIENT, values, notes).parse(data_dir)
+    peer_tls = TlsFlags(PEER, values, notes).parse(data_dir)
+
     return ServerConfig(
         name=name,
         data_dir=data_dir,
+        # --- Ports
         listen_client_urls=listen_urls(values, "listen-client-urls"),
-        listen_peer_urls=listen_peer_urls,
+        listen_peer_urls=peers.listen_urls,
         listen_client_http_urls=listen_urls(values, "listen-client-http-urls"),
         listen_metrics_urls=listen_urls(values, "listen-metrics-urls"),
         enable_grpc_gateway=values.boolean("enable-grpc-gateway"),
@@ -300,27 +205,30 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         client_tls=client_tls,
         peer_tls=peer_tls,
         advertise_client_urls=values.urls("advertise-client-urls"),
-        initial_advertise_peer_urls=peer_urls,
-        initial_cluster=initial_cluster(values, name, peer_urls, data_dir),
+        initial_advertise_peer_urls=peers.advertise_urls,
+        # --- Bootstrapping and joining
+        initial_cluster=initial_cluster(values, name, peers.advertise_urls, data_dir),
         initial_cluster_given=values.given("initial-cluster") or values.given("initial-cluster-token"),
         initial_cluster_state=values.text("initial-cluster-state"),
+        initial_cluster_token=values.text("initial-cluster-token"),
         force_new_cluster=values.boolean("force-new-cluster"),
-        join=peers_to_join,
+        join=peers.join_urls,
         join_token=values.text("join-token"),
         zone=values.text("zone"),
-        discovery=discovery,
-        bootstrap_expect=bootstrap_expect(values, peers_to_join, discovery),
+        discovery=peers.discovery,
+        bootstrap_expect=bootstrap_expect(values, peers),
+        # --- Membership changes
         strict_reconfig_check=values.boolean("strict-reconfig-check"),
         max_learners=values.integer("experimental-max-learners", low=1, high=100),
-        vote_after=values.seconds("vote-after") if requests_promotion else 0.0,
-        learner_forwards=may_forward and values.boolean("learner-forwards"),
+        vote_after=parsers.vote_after(values, joins=peers.joins),
+        learner_forwards=parsers.learner_forwards(values, joins=peers.joins),
         demoted_forwards=values.boolean("learner-forwards"),
         autopilot=values.boolean("autopilot"),
         voters_max=values.integer("voters-max", low=1, high=100),
         hold_feature_level=values.boolean("hold-feature-level"),
         leader_priority=values.integer("leader-priority", low=0, high=1000),
         replace_after=values.seconds("replace-after"),
-        initial_cluster_token=values.text("initial-cluster-token"),
+        # --- Raft
         heartbeat_interval=heartbeat,
         election_timeout=election,
         initial_election_tick_advance=values.boolean("initial-election-tick-advance"),
@@ -328,36 +236,40 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         snapshot_count=values.integer("snapshot-count", low=1),
         snapshot_catchup_entries=values.integer("snapshot-catchup-entries", low=0),
         snapshot_catchup_bytes=values.integer("snapshot-catchup-bytes", low=0),
-        snapshot_bytes_per_second=_snapshot_rate(values),
+        snapshot_bytes_per_second=parsers.snapshot_rate(values),
         log_segment_bytes=values.integer("log-segment-bytes", low=4096, high=1 << 30),
         sync=values.text("sync"),
+        # --- Limits
         max_txn_ops=values.integer("max-txn-ops", low=1, high=100_000),
         # The limit is enforced by counting the keys of a delete. Counting more than this would block the event loop.
         max_delete_keys=values.integer("max-delete-keys", low=0, high=100_000),
-        max_response_memory_bytes=_zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
-        store_cache_bytes=_zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
-        store_open_files=_zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),
+        max_response_memory_bytes=parsers.zero_or_at_least(values, "max-response-memory-bytes", LIMIT_MIN),
+        store_cache_bytes=parsers.zero_or_at_least(values, "store-cache-bytes", STORE_CACHE_BYTES_MIN),
+        store_open_files=parsers.zero_or_at_least(values, "store-open-files", STORE_OPEN_FILES_MIN),
         max_request_bytes=values.integer("max-request-bytes", low=1, high=64 * 1024 * 1024),
         max_concurrent_streams=values.integer("max-concurrent-streams", low=1, high=2**32 - 1),
         quota_backend_bytes=values.integer("quota-backend-bytes", low=-(2**62)),
+        # --- Corruption checks
         initial_corrupt_check=values.boolean("experimental-initial-corrupt-check"),
         corrupt_check_time=values.seconds("experimental-corrupt-check-time"),
         compact_hash_check=values.boolean("experimental-compact-hash-check-enabled"),
-        compact_hash_check_time=max(values.seconds("experimental-compact-hash-check-time"), _INTERVAL_SECONDS_MIN),
-        auth=_auth(values),
+        compact_hash_check_time=parsers.hash_check_interval(values),
+        # --- Authentication
+        auth=parsers.auth_settings(values),
+        # --- Backup and repair
         backup_dir=values.path("backup-dir"),
-        backup_url=_backup_url(values),
-        backup_log_retention=_backup_log_retention(values),
+        backup_url=parsers.backup_url(values),
+        backup_log_retention=parsers.backup_log_retention(values),
         backup_key_file=values.path("backup-key-file"),
-        backup_on_bootstrap=_backup_on_bootstrap(values),
+        backup_on_bootstrap=parsers.backup_on_bootstrap(values),
         repair_from_peers=values.boolean("repair-from-peers"),
+        # --- Leases, compaction and watches
         lease_checkpoint=values.boolean("experimental-enable-lease-checkpoint"),
         auto_compaction_mode=values.text("auto-compaction-mode"),
-        auto_compaction_retention=_compaction_retention(values),
+        auto_compaction_retention=parsers.compaction_retention(values),
         auto_compaction_at_quota=values.boolean("auto-compaction-at-quota"),
-        watch_progress_notify_interval=max(
-            values.seconds("watch-progress-notify-interval") or PROGRESS_SECONDS, _INTERVAL_SECONDS_MIN
-        ),
+        watch_progress_notify_interval=parsers.watch_progress_interval(values),
+        # --- Monitoring and debugging
         measure_calls=values.text("metrics") == "extensive",
         tracing=_tracing(values, name),
         audit=audit_settings(values),
@@ -368,6 +280,15 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         raft_trace=values.path("raft-trace"),
         notes=tuple(notes),
     )
+
+
+def _election_timeout(values: Values, heartbeat: int) -> int:
+    election = values.integer("election-timeout", low=1, high=ELECTION_TIMEOUT_MS_MAX)
+    if election < HEARTBEATS_PER_ELECTION * heartbeat:
+        raise values.error(
+            "election-timeout", f"{election} ms must be at least 5 times --heartbeat-interval ({heartbeat} ms)"
+        )
+    return election
 
 
 def _tracing(values: Values, name: str) -> TracingSettings | None:

@@ -1,32 +1,56 @@
 """Reads the YAML file of --config-file, in etcd's format: the keys are flag names.
 
-In etcd's file, a duration without a unit is in nanoseconds. Here, only a number from NANOSECONDS_MIN up is read that
-way. A number below UNCLEAR_MIN is read as seconds, with a note in the log. A number in between is rejected, because its
-unit is ambiguous.
+    name: m1                      --name=m1
+    peer-transport-security:
+      cert-file: peer.pem         --peer-cert-file=peer.pem
+    discovery-config:
+      client:
+        dial-timeout: 2s          --discovery-dial-timeout=2s
+
+etcd reads a duration without a unit as nanoseconds, while the command line reads it as seconds. Here its size decides:
+5000000000 is nanoseconds, 5 is seconds, and 5000000 is rejected as ambiguous.
 """
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import yaml
 
 from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
-from kvstore.settings.values import SECONDS_MAX, RawValue, RawValues, SettingsError, check_known
+from kvstore.settings.values import RawValue, RawValues, SettingsError, check_known
 
-# A number without a unit is read as nanoseconds if it is at least this large. That is 0.1 seconds, and no setting needs
-# a shorter duration.
-NANOSECONDS_MIN: Final = SECONDS_MAX
-UNCLEAR_MIN: Final = 10**6  # unitless numbers this large are ambiguous: 10**6 could mean 1 ms or twelve days
+# The thresholds for a duration without a unit.
+AMBIGUOUS_MIN: Final = 10**6  # could mean 1 ms or twelve days
+NANOSECONDS_MIN: Final = 10**8  # means 0.1 seconds, because no setting needs three years
+
+
+class _Entry(NamedTuple):
+    keys: tuple[str, ...]  # from the top level down, such as ("peer-transport-security", "cert-file")
+    value: object
+
+    @property
+    def name(self) -> str:
+        return ": ".join(self.keys)
+
+    @property
+    def flag(self) -> str:
+        if self.name in FILE_KEYS:  # the keys whose flags have irregular names
+            return FILE_KEYS[self.name]
+        section_prefix = FILE_SECTIONS.get(self.keys[0], "")  # such as "peer-"
+        return section_prefix + self.keys[-1]
 
 
 def read_file(path: Path, notes: list[str]) -> RawValues:
     """Return the settings in the file. A key without a value yields "". Raises SettingsError."""
     values = {}
-    for flag, value, origin in _flatten(read_lines(path, "--config-file"), path):
+    for entry in _read_entries(path):
+        flag = entry.flag
+        origin = f"{entry.name} in {path}"
         check_known(SETTINGS, flag, origin)
-        text = as_text(value, origin)
+
+        text = as_text(entry.value, origin)
         if SETTINGS[flag].kind in ("int", "duration"):
             text = _without_exponent(text)
         if SETTINGS[flag].kind == "duration":
@@ -35,7 +59,7 @@ def read_file(path: Path, notes: list[str]) -> RawValues:
     return values
 
 
-def read_lines(path: Path, option: str) -> dict[str, object]:
+def read_mapping(path: Path, option: str) -> dict[str, object]:
     """Return the top-level mapping of a YAML file. `option` names the file in errors. Raises SettingsError."""
     try:
         # With a file object as input, PyYAML's errors do not quote the line, which may hold a secret.
@@ -50,23 +74,24 @@ def read_lines(path: Path, option: str) -> dict[str, object]:
     return {str(key): value for key, value in (document or {}).items()}
 
 
-def _flatten(content: object, path: Path, prefix: str = "", section: str = "") -> Iterator[tuple[str, object, str]]:
-    """Yield (flag, value, origin) for each key.
+def _read_entries(path: Path) -> Iterator[_Entry]:
+    """Yield an entry for each setting, whether it is at the top level or in a section."""
+    for key, value in read_mapping(path, "--config-file").items():
+        if key not in FILE_SECTIONS:
+            yield _Entry((key,), value)
+        elif isinstance(value, dict):
+            yield from _flatten((key,), value)
+        elif value is not None:  # a section may be empty
+            raise SettingsError(f"{key} in {path} must contain `name: value` lines")
 
-    For example, cert-file in peer-transport-security is --peer-cert-file. Within that section, `prefix` is "peer-" and
-    `section` is "peer-transport-security: ". At the top level, both are empty.
-    """
-    if not isinstance(content, dict | None):
-        raise SettingsError(f"{section.removesuffix(': ')} in {path} must contain `name: value` lines")
-    for key, value in (content or {}).items():
-        name = f"{section}{key}"
-        if not section and key in FILE_SECTIONS:
-            yield from _flatten(value, path, FILE_SECTIONS[key], f"{name}: ")
-        elif section and isinstance(value, dict):
-            yield from _flatten(value, path, prefix, f"{name}: ")
-        else:
-            flag = FILE_KEYS.get(name, f"{prefix}{key}")  # FILE_KEYS has the irregular names
-            yield flag, value, f"{name} in {path}"
+
+def _flatten(keys: tuple[str, ...], value: object) -> Iterator[_Entry]:
+    """Yield the innermost values of nested mappings. `keys` lead to `value`."""
+    if isinstance(value, dict):
+        for key, child in value.items():
+            yield from _flatten((*keys, str(key)), child)
+    else:
+        yield _Entry(keys, value)
 
 
 def as_text(value: object, origin: str) -> str:
@@ -104,7 +129,7 @@ def _with_unit(text: str, origin: str, notes: list[str]) -> str:
         return text
     if number >= NANOSECONDS_MIN:
         return f"{text}ns"
-    if number >= UNCLEAR_MIN:
+    if number >= AMBIGUOUS_MIN:
         raise SettingsError(f"{origin}: {text} has no clear unit: write it as for example 500ms, 10m or 1h30m")
     if number > 0:
         notes.append(f"{origin}: {text} is read as seconds; write {text}s, since etcd reads nanoseconds there")

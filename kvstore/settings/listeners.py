@@ -36,6 +36,13 @@ def _is_covered(url: str, urls: tuple[str, ...]) -> bool:
     return False
 
 
+def check_advertised(values: Values) -> None:
+    if values.given("listen-client-urls") and not values.given("advertise-client-urls"):
+        raise values.error(
+            "listen-client-urls", "--advertise-client-urls is also required, to tell clients how to reach this member"
+        )
+
+
 def check_listeners(values: Values) -> None:
     """Raise SettingsError if an address is used twice, or if a port cannot serve the schemes of its URLs."""
     flag_by_address: dict[str, str] = {}

@@ -4,19 +4,16 @@ A user who sets a TLS flag expects it to protect a port. So a flag that would ha
 message names the missing flag.
 """
 
-import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.common.urls import is_secure
-from kvstore.settings.ciphers import openssl_names
+from kvstore.settings.listeners import CLIENT_LISTENERS, PEER_LISTENERS
+from kvstore.settings.tls_protocol import TlsProtocol, tls_protocol
 from kvstore.settings.values import Values
 
-VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 YEARS_MAX: Final = 100
-# Where --auto-tls writes its certificates in the data directory, by flag prefix, as in etcd.
-GENERATED: Final = {"": "fixtures/client", "peer-": "fixtures/peer"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,17 +27,27 @@ class TlsFiles:
     cert_file: Path
     key_file: Path
     ca_file: Path | None = None
-    client_auth: bool = False  # the other side must present a certificate that is signed by ca_file
+    client_auth: bool = False  # the other end must present a certificate that is signed by ca_file
     crl_file: Path | None = None  # lists the revoked certificates, which are rejected
     allowed_names: tuple[str, ...] = ()  # if set, the certificate must have one of these common names
     allowed_hosts: tuple[str, ...] = ()  # if set, the certificate must have one of these host names
-    of_its_address: bool = False  # the certificate must name the address that the other side connects from
+    of_its_address: bool = False  # the certificate must name the address that the other end connects from
     dialing_cert_file: Path | None = None  # presented to peers instead of cert_file
     dialing_key_file: Path | None = None
     generated_years: int = 0  # years for which a generated certificate is valid; 0 if the user provides one
-    minimum: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
-    maximum: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
-    ciphers: tuple[str, ...] = ()  # OpenSSL's names of the TLS 1.2 cipher suites
+    protocol: TlsProtocol = field(default_factory=TlsProtocol)
+
+
+class Side(NamedTuple):
+    """The client ports or the peer port. Each side has its own TLS flags."""
+
+    name: str  # begins a few flags: --client-crl-file, --peer-crl-file
+    prefix: str  # begins the other flags: --cert-file, --peer-cert-file
+    listen_flags: tuple[str, ...]
+
+
+CLIENT: Final = Side(name="client", prefix="", listen_flags=CLIENT_LISTENERS)
+PEER: Final = Side(name="peer", prefix="peer-", listen_flags=PEER_LISTENERS)
 
 
 class _Listener(NamedTuple):
@@ -48,163 +55,142 @@ class _Listener(NamedTuple):
     url: str
 
 
-def tls_files(
-    values: Values, prefix: str, listeners: tuple[str, ...], data_dir: Path, notes: list[str]
-) -> TlsFiles | None:
-    """Return the TLS settings, or None if there is no certificate. Raises SettingsError.
+class _Certificate(NamedTuple):
+    cert_file: Path
+    key_file: Path
+    generated_years: int = 0
 
-    `prefix` begins the names of the flags: "" for the client ports, or "peer-". `listeners` are the flags that hold the
-    URLs of those ports. Messages for the log are appended to `notes`.
-    """
-    is_peer = prefix == "peer-"
-    ports = [_Listener(flag, url) for flag in listeners for url in values.urls(flag)]
-    has_secure = any(is_secure(port.url) for port in ports)
 
-    years = _generated_years(values, prefix, has_secure=has_secure, notes=notes)
-    is_generated = years > 0
-    if not is_generated:
-        cert, key = _cert_and_key(values, f"{prefix}cert-file", f"{prefix}key-file")
-    else:
-        cert = data_dir / GENERATED[prefix] / "cert.pem"
-        key = data_dir / GENERATED[prefix] / "key.pem"
-    _check_effective(values, prefix, ports, has_cert=cert is not None)
+class _Restrictions(NamedTuple):
+    """The checks on the other end's certificate, beyond the CA's signature."""
 
-    ca_flag = f"{prefix}trusted-ca-file"
-    ca = values.path(ca_flag)
-    names, hosts, crl = _certificate_restrictions(values, prefix, ca_flag, has_ca=ca is not None)
-    minimum, maximum, ciphers = _versions_and_ciphers(values)
-    dialing_cert = dialing_key = None
-    if is_peer:
-        dialing_cert, dialing_key = _cert_and_key(values, "peer-client-cert-file", "peer-client-key-file")
-    if cert is None or key is None:
+    names: tuple[str, ...]
+    hosts: tuple[str, ...]
+    crl_file: Path | None
+
+
+class TlsFlags:
+    """The TLS flags of one side. Messages for the log are appended to `notes`."""
+
+    def __init__(self, side: Side, values: Values, notes: list[str]) -> None:
+        self._side = side
+        self._values = values
+        self._notes = notes
+
+        self._cert_flag = f"{side.prefix}cert-file"
+        self._key_flag = f"{side.prefix}key-file"
+        self._ca_flag = f"{side.prefix}trusted-ca-file"
+        self._auth_flag = f"{side.prefix}client-cert-auth"
+        self._auto_flag = f"{side.prefix}auto-tls"
+
+        self._has_ca = values.path(self._ca_flag) is not None
+        self._listeners = [_Listener(flag, url) for flag in side.listen_flags for url in values.urls(flag)]
+        self._secure_listeners = [listener for listener in self._listeners if is_secure(listener.url)]
+
+    def parse(self, data_dir: Path) -> TlsFiles | None:
+        """Return the TLS settings, or None if there is no certificate. Raises SettingsError."""
+        # Validate first, so that a wrong flag is reported even if this side has no certificate.
+        certificate = self._auto_certificate(data_dir) or self._user_certificate(self._cert_flag, self._key_flag)
+        self._check_effective(has_cert=certificate is not None)
+        restrictions = self._restrictions()
+        protocol = tls_protocol(self._values)
+        is_peer = self._side is PEER
+        dialing = self._user_certificate("peer-client-cert-file", "peer-client-key-file") if is_peer else None
+        if certificate is None:
+            return None
+
+        self._note_plain_urls()
+        verifies_address = is_peer and self._has_ca and not self._values.boolean("peer-skip-client-san-verification")
+        return TlsFiles(
+            cert_file=certificate.cert_file,
+            key_file=certificate.key_file,
+            ca_file=self._values.path(self._ca_flag),
+            client_auth=self._has_ca,
+            crl_file=restrictions.crl_file,
+            allowed_names=restrictions.names,
+            allowed_hosts=restrictions.hosts,
+            of_its_address=verifies_address,
+            dialing_cert_file=dialing.cert_file if dialing else None,
+            dialing_key_file=dialing.key_file if dialing else None,
+            generated_years=certificate.generated_years,
+            protocol=protocol,
+        )
+
+    def _auto_certificate(self, data_dir: Path) -> _Certificate | None:
+        """Return the self-signed certificate that --auto-tls will generate, if any."""
+        years = self._values.integer("self-signed-cert-validity", low=1, high=YEARS_MAX)
+        if not self._values.boolean(self._auto_flag):
+            return None
+        if self._values.path(self._cert_flag) is not None:
+            self._notes.append(f"--{self._auto_flag} has no effect: --{self._cert_flag} is given")
+            return None
+
+        self._check_auto_tls()
+        folder = data_dir / "fixtures" / self._side.name  # as in etcd
+        return _Certificate(folder / "cert.pem", folder / "key.pem", years)
+
+    def _check_auto_tls(self) -> None:
+        values = self._values
+        for flag in (self._ca_flag, self._auth_flag):
+            is_off = values.text(flag) in ("", "false")  # the defaults of a path and of a boolean
+            if not is_off:
+                raise values.error(self._auto_flag, f"conflicts with --{flag}: a self-signed certificate has no CA")
+        if not self._secure_listeners:
+            raise values.error(self._auto_flag, f"no URL of --listen-{self._side.name}-urls is https://")
+
+    def _user_certificate(self, cert_flag: str, key_flag: str) -> _Certificate | None:
+        cert = self._values.path(cert_flag)
+        key = self._values.path(key_flag)
+        if cert and key:
+            return _Certificate(cert, key)
+        if cert:
+            raise self._values.error(cert_flag, f"--{key_flag} is also required")
+        if key:
+            raise self._values.error(key_flag, f"--{cert_flag} is also required")
         return None
 
-    # The metrics port exists for probes and scrapers without a certificate, so it usually has no TLS.
-    plain_ports = [port for port in ports if not is_secure(port.url) and port.flag != "listen-metrics-urls"]
-    notes += [_plain_url_note(port, prefix) for port in plain_ports]
-    verifies_peers = is_peer and ca is not None
-    return TlsFiles(
-        cert_file=cert,
-        key_file=key,
-        ca_file=ca,
-        client_auth=ca is not None,
-        crl_file=crl,
-        allowed_names=names,
-        allowed_hosts=hosts,
-        of_its_address=verifies_peers and not values.boolean("peer-skip-client-san-verification"),
-        dialing_cert_file=dialing_cert,
-        dialing_key_file=dialing_key,
-        generated_years=years,
-        minimum=minimum,
-        maximum=maximum,
-        ciphers=ciphers,
-    )
+    def _check_effective(self, *, has_cert: bool) -> None:
+        """Raise SettingsError if a flag or an https:// URL would have no effect without another flag."""
+        requires_auth = self._values.boolean(self._auth_flag)
+        if requires_auth and not self._has_ca:
+            raise self._values.error(
+                self._auth_flag, f"--{self._ca_flag} is also required, to name the CA that signs accepted certificates"
+            )
+        if self._secure_listeners and not has_cert:
+            flag, url = self._secure_listeners[0]
+            raise self._values.error(flag, f"{url}: https:// needs --{self._cert_flag} and --{self._key_flag}")
+        if self._has_ca and not self._secure_listeners:
+            flag, url = self._listeners[0]
+            raise self._values.error(
+                self._auth_flag if requires_auth else self._ca_flag,
+                f"certificates are not checked at {url}: give --{flag} an https:// URL, or omit this flag",
+            )
 
+    def _restrictions(self) -> _Restrictions:
+        names_flag = f"{self._side.name}-cert-allowed-cn"
+        hosts_flag = f"{self._side.name}-cert-allowed-hostname"
+        crl_flag = f"{self._side.name}-crl-file"
 
-def _check_effective(values: Values, prefix: str, ports: list[_Listener], *, has_cert: bool) -> None:
-    """Raise SettingsError if a flag or an https:// URL would have no effect without another flag."""
-    ca_flag = f"{prefix}trusted-ca-file"
-    auth_flag = f"{prefix}client-cert-auth"
-    has_ca = values.path(ca_flag) is not None
-    secure_ports = [port for port in ports if is_secure(port.url)]
+        names = self._values.listed(names_flag)
+        hosts = self._values.listed(hosts_flag)
+        crl = self._values.path(crl_flag)
+        for flag, value in ((names_flag, names), (hosts_flag, hosts), (crl_flag, crl)):
+            if value and not self._has_ca:
+                raise self._values.error(
+                    flag, f"--{self._ca_flag} is also required: without it, certificates are not checked"
+                )
+        if names and hosts:
+            raise self._values.error(names_flag, f"conflicts with --{hosts_flag}: set only one of them")
+        return _Restrictions(names, hosts, crl)
 
-    if values.boolean(auth_flag) and not has_ca:
-        raise values.error(auth_flag, f"--{ca_flag} is also required, to name the CA that signs accepted certificates")
-    if secure_ports and not has_cert:
-        flag, url = secure_ports[0]
-        raise values.error(flag, f"{url}: https:// needs --{prefix}cert-file and --{prefix}key-file")
-    if has_ca and not secure_ports:
-        flag, url = ports[0]
-        raise values.error(
-            auth_flag if values.boolean(auth_flag) else ca_flag,
-            f"certificates are not checked at {url}: give --{flag} an https:// URL, or omit this flag",
-        )
-
-
-def _plain_url_note(port: _Listener, prefix: str) -> str:
-    """Return the log message for a URL that lacks TLS although a certificate is set. As in etcd, this is allowed."""
-    flag, url = port
-    if prefix == "peer-" and url.startswith("http://"):
-        return f"--{flag}: {url} uses TLS because of --peer-cert-file, so its peers need an https:// URL for it"
-    return f"--{flag}: {url} does not use TLS, so --{prefix}cert-file has no effect there"
-
-
-def _cert_and_key(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, Path | None]:
-    cert = values.path(cert_flag)
-    key = values.path(key_flag)
-    if cert and not key:
-        raise values.error(cert_flag, f"--{key_flag} is also required")
-    if key and not cert:
-        raise values.error(key_flag, f"--{cert_flag} is also required")
-    return cert, key
-
-
-def _generated_years(values: Values, prefix: str, *, has_secure: bool, notes: list[str]) -> int:
-    """Validate --auto-tls. Return the years for which its certificate is valid, or 0 if none is generated."""
-    flag = f"{prefix}auto-tls"
-    years = values.integer("self-signed-cert-validity", 1, YEARS_MAX)
-    if not values.boolean(flag):
-        return 0
-    if values.path(f"{prefix}cert-file") is not None:
-        notes.append(f"--{flag} has no effect: --{prefix}cert-file is given")
-        return 0
-    for other in ("trusted-ca-file", "client-cert-auth"):
-        if values.text(prefix + other) not in ("", "false"):
-            raise values.error(flag, f"conflicts with --{prefix}{other}: a self-signed certificate has no CA")
-    if not has_secure:
-        side = prefix or "client-"
-        raise values.error(flag, f"no URL of --listen-{side}urls is https://")
-    return years
-
-
-def _certificate_restrictions(
-    values: Values, prefix: str, ca_flag: str, *, has_ca: bool
-) -> tuple[tuple[str, ...], tuple[str, ...], Path | None]:
-    """Return the extra checks on a signed certificate: allowed common names, allowed host names, and the CRL."""
-    # Most TLS flags of the client ports have no prefix, but these three begin with "client-".
-    side = prefix or "client-"
-    names_flag = f"{side}cert-allowed-cn"
-    hosts_flag = f"{side}cert-allowed-hostname"
-    crl_flag = f"{side}crl-file"
-
-    names = values.listed(names_flag)
-    hosts = values.listed(hosts_flag)
-    crl = values.path(crl_flag)
-    for flag, value in ((names_flag, names), (hosts_flag, hosts), (crl_flag, crl)):
-        if value and not has_ca:
-            raise values.error(flag, f"--{ca_flag} is also required: without it, certificates are not checked")
-    if names and hosts:
-        raise values.error(names_flag, f"conflicts with --{hosts_flag}: set only one of them")
-    return names, hosts, crl
-
-
-def _versions_and_ciphers(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str, ...]]:
-    """Return the minimum and maximum TLS versions, and the TLS 1.2 cipher suites."""
-    oldest = values.text("tls-min-version") or "TLS1.2"
-    newest = values.text("tls-max-version")
-    for flag, version in (("tls-min-version", oldest), ("tls-max-version", newest)):
-        if version and version not in VERSIONS:
-            raise values.error(flag, f"{version!r} is not one of {', '.join(VERSIONS)}")
-    minimum = VERSIONS[oldest]
-    maximum = VERSIONS.get(newest, ssl.TLSVersion.MAXIMUM_SUPPORTED)
-    if newest and maximum < minimum:
-        raise values.error("tls-max-version", f"{newest} is below --tls-min-version={oldest}")
-    return minimum, maximum, _ciphers(values, oldest)
-
-
-def _ciphers(values: Values, oldest: str) -> tuple[str, ...]:
-    suites = values.listed("cipher-suites")
-    if not suites:
-        return ()
-
-    try:
-        ciphers = openssl_names(suites)
-    except ValueError as error:
-        raise values.error("cipher-suites", f"{str(error)!r} is not a supported cipher suite") from None
-    if oldest == "TLS1.3":
-        raise values.error("cipher-suites", "TLS1.3 cipher suites are not configurable; omit this flag")
-    if not ciphers:
-        raise values.error(
-            "cipher-suites", "the list has no TLS1.2 suite; to allow only TLS1.3, set --tls-min-version=TLS1.3"
-        )
-    return ciphers
+    def _note_plain_urls(self) -> None:
+        """Add a note for each URL that lacks TLS although a certificate is set. As in etcd, this is allowed."""
+        for flag, url in self._listeners:
+            # The metrics port exists for probes and scrapers without a certificate, so it usually has no TLS.
+            if is_secure(url) or flag == "listen-metrics-urls":
+                continue
+            if self._side is PEER and url.startswith("http://"):
+                note = f"--{flag}: {url} uses TLS because of --peer-cert-file, so its peers need an https:// URL for it"
+            else:
+                note = f"--{flag}: {url} does not use TLS, so --{self._cert_flag} has no effect there"
+            self._notes.append(note)
