@@ -90,7 +90,8 @@ BANS = [
         "only kvstore/server and what assembles the process know that there is a log",
         only=(
             "kvstore/server/",
-            "kvstore/member/app.py",
+            "kvstore/member/opening.py",
+            "kvstore/member/diagnostics.py",
             "kvstore/debug/",  # prints Raft logs
             "kvstore/common/failpoints.py",  # reuses raft's failpoint mechanism, not its log
         ),
@@ -147,7 +148,8 @@ BANS = [
     ),
     Ban(
         "kvstore/kvctl/",
-        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "kvstore.member.app", "grpc"),
+        banned("kvstore.server", "kvstore.state", "kvstore.mvcc", "kvstore.services", "grpc")
+        | banned("kvstore.member.app", "kvstore.member.opening", "kvstore.member.serving"),
         "kvctl does what any user of the client can do",
     ),
     *(

@@ -7,8 +7,9 @@ logs one line and calls os._exit or os.execv, which skip all handlers that could
 import errno
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeAlias
 
 import structlog
 
@@ -18,6 +19,8 @@ from kvstore.server.data.directory import is_log_failure
 
 FAILED: Final = 1
 DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
+
+OnFatal: TypeAlias = Callable[[BaseException], NoReturn]  # stops the member at once, as `die` does
 
 
 class NeedsRepair(Exception):

@@ -23,7 +23,7 @@ def limit_arenas() -> None:
             ctypes.CDLL(None).mallopt(_M_ARENA_MAX, ARENAS_MAX)
 
 
-def settle() -> None:
+def tune_for_serving() -> None:
     """Tune the garbage collector and the allocator for steady operation. Call this once the member has started."""
     # Most objects that exist after startup are permanent, so exclude them from garbage collection, and collect less
     # often.

@@ -15,7 +15,7 @@ import psutil
 from kvstore.member import memory
 
 memory.limit_arenas()
-memory.settle()
+memory.tune_for_serving()
 before = psutil.Process().memory_info().rss
 pools = [ThreadPoolExecutor(1) for _ in range({THREADS})]
 for pool in pools:

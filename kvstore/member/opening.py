@@ -1,0 +1,99 @@
+"""Opens a member's data directory, and builds its server and its transport to the peers.
+
+A member without data first bootstraps or joins a cluster, so opening may wait long for the other members.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any, NamedTuple
+
+import structlog
+
+from kvstore.common.memory_budget import ResponseBudget
+from kvstore.member.diagnostics import open_raft_tracer
+from kvstore.member.exits import OnFatal
+from kvstore.member.read_failures import ReadFailureHandler
+from kvstore.member.tls import channel_tls, peer_port_tls
+from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.engine.cache_size import default_cache_bytes
+from kvstore.mvcc.store import StoreOptions
+from kvstore.rpc import make_peer_channel, make_peer_server
+from kvstore.server.audit.record import report_gap
+from kvstore.server.data.directory import OpenMember, open_member
+from kvstore.server.recovery.bootstrap import check_backups
+from kvstore.server.server import KvServer
+from kvstore.settings.config import ServerConfig
+from kvstore.version import is_compiled
+from raft.transport.grpc import GrpcTransport, PeerIdentity
+
+log = structlog.get_logger("kvstore")
+
+
+class OpenedServer(NamedTuple):
+    server: KvServer  # not started yet
+    data: OpenMember  # the locked data directory, with its log and store
+
+
+async def open_server(
+    config: ServerConfig, rpc_implementation: str, stopping: asyncio.Event, on_fatal: OnFatal
+) -> OpenedServer | None:
+    """Return the server and its data, or None if `stopping` is set first. Raises BootstrapError."""
+    read_failures = ReadFailureHandler(config, on_fatal)
+    store_options = _store_options(config, read_failures)
+    peer_factories: dict[str, Any] = {
+        "channel_factory": partial(make_peer_channel, front=rpc_implementation, tls=channel_tls(config.peer_tls)),
+        "server_factory": partial(make_peer_server, front=rpc_implementation, tls=peer_port_tls(config)),
+    }
+    opening = open_member(config, store_options=store_options, before_bootstrap=check_backups, **peer_factories)
+    data = await _unless_stopped(opening, stopping)
+    if data is None:
+        return None
+
+    report_gap(config.data_dir)  # tells the audit log if the previous run may have lost records
+    read_failures.set_members(data.cluster.members())
+    _log_start(data, rpc_implementation)
+
+    identity = PeerIdentity(data.identity.cluster_id, data.identity.member_id, data.identity.instance)
+    transport = GrpcTransport(identity, list(config.listen_peer_urls), **peer_factories)
+    server = KvServer(config, data, transport, tracer=open_raft_tracer(config))
+
+    def on_membership_change(_: object) -> None:
+        read_failures.set_members(server.peers.table_and_pending())
+
+    server.node.on_configuration.append(on_membership_change)
+    return OpenedServer(server, data)
+
+
+def _store_options(config: ServerConfig, read_failures: ReadFailureHandler) -> StoreOptions:
+    responses = ResponseBudget(config.max_response_memory_bytes)
+    cache_bytes = config.store_cache_bytes or default_cache_bytes(config.quota_backend_bytes)
+    engine = partial(Engine, on_unreadable=read_failures.handle, cache_bytes=cache_bytes)
+    return StoreOptions(engine=engine, responses=responses)
+
+
+async def _unless_stopped(opening: Coroutine[Any, Any, OpenMember], stopping: asyncio.Event) -> OpenMember | None:
+    """Return the result of `opening`. If `stopping` is set first, cancel `opening` and return None."""
+    opened = asyncio.create_task(opening)
+    stopped = asyncio.create_task(stopping.wait())
+    await asyncio.wait([opened, stopped], return_when=asyncio.FIRST_COMPLETED)
+    stopped.cancel()
+    if opened.done():
+        return opened.result()
+    opened.cancel()
+    await asyncio.wait([opened])
+    return None
+
+
+def _log_start(data: OpenMember, rpc_implementation: str) -> None:
+    identity = data.identity
+    log.info(
+        "starting",
+        name=identity.name,
+        member=f"{identity.member_id:x}",
+        cluster=f"{identity.cluster_id:x}",
+        boot=identity.boot,
+        applied=data.store.applied_index,
+        rpc=rpc_implementation,
+        build="compiled" if is_compiled() else "plain",
+    )
