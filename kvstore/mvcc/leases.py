@@ -259,7 +259,7 @@ class LeaseSweeper:
         engine = store.engine
         scan = store.scan(*schema.leased_rows(lease))
         while binding_rows := scan.keys(_CHUNK):
-            await engine.settle(budget)
+            await engine.wait_for_memtable(budget)
             if store.engine is not engine:
                 return
 

@@ -106,7 +106,9 @@ class ReceiptRows:
         heads = {name[:_HEAD_BYTES] for name in names}
         shared_rows = self._shared_rows
         unread_heads = [head for head in heads if head not in shared_rows]
-        for position, shared_row in enumerate(self._store.engine.rows([SHARED + head for head in unread_heads])):
+        for position, shared_row in enumerate(
+            self._store.engine.get_uncached([SHARED + head for head in unread_heads])
+        ):
             shared_rows[unread_heads[position]] = shared_row or b""
 
         heads_with_rows = {head for head in heads if shared_rows[head]}

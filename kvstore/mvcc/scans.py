@@ -191,7 +191,7 @@ class Scan:
         if not may_have_more:
             self.done = True
             # An iterator also stops at corrupt data. In that case, `check` raises StoreError.
-            self._engine.check(self._iterator, self._next_row)
+            self._engine.raise_if_failed(self._iterator, self._next_row)
 
 
 @final
@@ -227,7 +227,7 @@ class ScanBack:
             key = iterator.key()
             if key is None or key < self._low:
                 self.done = True
-                self._engine.check(iterator)
+                self._engine.raise_if_failed(iterator)
                 break
             value = iterator.value()
             rows.append((key, value))

@@ -483,7 +483,7 @@ class MvccStore(EngineReader):
         erasure_progress = self.engine.get(schema.META_ERASED) or b""
         self.erased = int.from_bytes(erasure_progress[:8], "big")  # the row begins with this number
 
-        self.horizon = Horizon.decode(self.history.horizon, least=self.first_revision)
+        self.horizon = Horizon.decode(self.history.horizon, min_revision=self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
 
         self.versions_missing_until = 0 if compacted is None else schema.unpack_u64(compacted)

@@ -581,7 +581,7 @@ class WriteGroup(Reader):
         """Write the rows collected so far. They stay invisible until the commit."""
         if self._history_batch.is_empty():
             return
-        await self.store.engine.settle(budget)
+        await self.store.engine.wait_for_memtable(budget)
         await fail_async("applyBeforeSpill")
         rows = self._complete_batch()
         self._written_bytes += rows_bytes(rows)
@@ -638,8 +638,8 @@ class WriteGroup(Reader):
 
         Also release the memory reserved for responses, since the RPC server counts it from here on.
         """
-        if self.store.engine.crowded():
-            await self.store.engine.settle(self.budget())
+        if self.store.engine.are_memtables_full():
+            await self.store.engine.wait_for_memtable(self.budget())
         while self._meters:
             self._meters.pop().release()
 

@@ -135,7 +135,7 @@ class TtlChanges:
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Return `get` of each key, read in one batch for speed."""
-        stored = self._engine.rows([schema.TTL + key for key in keys])
+        stored = self._engine.get_uncached([schema.TTL + key for key in keys])
         if not self._changed_ttls:
             return stored
         return [self._changed_ttls.get(key, stored_ttl) for key, stored_ttl in zip(keys, stored, strict=True)]

@@ -78,7 +78,7 @@ async def test_defragmenting_waits_until_pruned_history_is_deleted(tmp_path: Pat
         defragmenting = asyncio.create_task(server.defragmenter.run())
         await asyncio.sleep(0)
         assert server.defragmenter.running
-        assert not server.store.engine._must_clean_blobs, "RocksDB must not begin to merge yet"
+        assert not server.store.engine.merge_mode._must_clean_blobs, "RocksDB must not begin to merge yet"
         server.compactor.running = False
         server.housekeeper.visible()
         await defragmenting

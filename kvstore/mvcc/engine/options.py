@@ -61,7 +61,7 @@ def database_options(cache_bytes: int) -> Options:
     options.set_level_zero_file_num_compaction_trigger(_FILES_MERGED)
 
     # Large values are in blob files, which compactions do not rewrite. They belong to events, which are pruned oldest
-    # first. So garbage is in the oldest files, and only these are cleaned (`Engine._clean_blobs`).
+    # first. So garbage is in the oldest files, and only these are cleaned (`MergeMode.update_blob_cleaning`).
     options.set_enable_blob_files(True)
     options.set_min_blob_size(schema.LARGE_BYTES)
     # With lz4, 15 kB JSON objects shrink to a quarter, and are written and read faster than uncompressed ones. zstd
@@ -70,7 +70,7 @@ def database_options(cache_bytes: int) -> Options:
     options.set_blob_gc_age_cutoff(_BLOBS_CHECKED)
     options.set_blob_gc_force_threshold(_GARBAGE_MAX)
 
-    # These triggers are high, because RocksDB holds the GIL while it delays a write. `settle` delays writers instead.
+    # These triggers are high, because RocksDB holds the GIL while it delays a write. Our writers wait instead.
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(80)
     # Limit the write rate, because an unthrottled flush would fill the disk's queue and delay the Raft log's fsyncs.

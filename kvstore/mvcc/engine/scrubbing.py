@@ -67,23 +67,23 @@ async def scrub(store: MvccStore) -> bool:
     async def merge_until(is_done: Callable[[_Files], bool], *, blobs: bool) -> None:
         while store.engine is engine and not is_done(_files(engine)):
             if not engine.merges_left:
-                await engine.merge_all(blobs=blobs)
+                await engine.merge_mode.merge_all(blobs=blobs)
             await asyncio.sleep(_POLL_SECONDS)
 
     start_sequence = engine.sequence  # RocksDB numbers its writes, and this is the last one so far
     await engine.flush()
     try:
         # Step 1: merge all earlier writes into the last level.
-        await engine.merge_all(blobs=False)
+        await engine.merge_mode.merge_all(blobs=False)
         await merge_until(lambda files: all(sequence > start_sequence for sequence in files.unmerged), blobs=False)
 
         # Step 2: replace the blob files that hold dropped values.
         with_garbage = _files(engine).with_garbage
         if with_garbage:
-            await engine.merge_all(blobs=True)
+            await engine.merge_mode.merge_all(blobs=True)
             await merge_until(lambda files: not files.numbers & with_garbage, blobs=True)
     finally:
-        await engine.merge_normally()
+        await engine.merge_mode.merge_normally()
     return store.engine is engine
 
 

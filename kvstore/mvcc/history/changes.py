@@ -67,7 +67,7 @@ def _open_events(
 ) -> EventStream:
     first_row, end_row = _event_rows(request, last_revision)
     open_stream = partial(
-        events_of, reader, first=first_row, end=end_row, backwards=request.backwards, enough=request.limit
+        events_of, reader, first_row=first_row, end_row=end_row, backwards=request.backwards, list_events=request.limit
     )
     if len(parts) == 1:
         return open_stream(*parts[0])

@@ -1,4 +1,6 @@
-"""A hash of the changes between two revisions, including their authors and times.
+"""A hash of the changes between two revisions.
+
+It covers the *events* (the changes of keys) with their TTLs, and the *entry records*, which hold authors and times.
 
 Members with the same history have the same digests, however far each has got with deleting pruned changes. Every byte
 of the changes is read, so corruption on the disk is detected too, and the error names the file.
@@ -10,9 +12,9 @@ from typing import Final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.history import ttl_records
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.history.records import check_known
-from kvstore.mvcc.history.ttl_records import event_fields, record_of
 from kvstore.mvcc.store import MvccStore, ReadView
 
 _CHUNK: Final = 256
@@ -24,17 +26,7 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
     with await comparable_view(store) as view:  # waits for erasures, which each member carries out at its own pace
         check_known(store, first)
         budget = view.background_budget()
-
-        # An entry's record (author and time) is deleted once all its changes are pruned, and prefixes are pruned to
-        # different revisions. So hash records only from the first revision at which no key is pruned.
-        first_recorded = first
-        if store.feature_level >= schema.LEVEL_TRANSACTIONS:
-            first_recorded = max(first, view.pruned.highest())
-
-        end = last + 1
-        event_rows = (schema.event_from(first), schema.event_from(end))
-        record_rows = (schema.record_row(min(first_recorded, end)), schema.record_row(end))
-        for low, high in (event_rows, record_rows):
+        for low, high in _row_ranges(view, store.feature_level, first, end=last + 1):
             scan = view.scan(low, high)
             while rows := scan.rows(_CHUNK):
                 for piece in _hashed_pieces(view, rows):
@@ -43,16 +35,30 @@ async def digest(store: MvccStore, first: int, last: int) -> bytes:
     return hasher.digest()
 
 
+def _row_ranges(view: ReadView, feature_level: int, first: int, end: int) -> list[tuple[bytes, bytes]]:
+    """Return the bounds of the events and of the entry records of the revisions [first, end)."""
+    first_recorded = first
+    if feature_level >= schema.LEVEL_TRANSACTIONS:
+        # From this level on, each member deletes an entry record some time after all its changes are pruned. So members
+        # agree on the records only from the first revision at which no key is pruned.
+        first_recorded = max(first, view.pruned.highest())
+
+    events = (schema.event_from(first), schema.event_from(end))
+    entry_records = (schema.record_row(min(first_recorded, end)), schema.record_row(end))
+    return [events, entry_records]
+
+
 def _hashed_pieces(view: ReadView, rows: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
-    """Yield the bytes that these rows of events or records add to the digest."""
-    complete_from = max(view.pruned.revisions)  # from this revision on, no key has pruned events
+    """Yield the bytes that these rows of events or entry records add to the digest."""
+    complete_from = view.pruned.highest()  # from this revision on, no key has pruned events
     for row, value in rows:
         ttl_fields = b""
         if row.startswith(schema.EVENT):
             revision, _ = schema.split_event(row)
-            if revision < complete_from and revision < view.pruned.at(event_key(value)):
+            may_be_pruned = revision < complete_from  # a shortcut that saves decoding the key
+            if may_be_pruned and revision < view.pruned.at(event_key(value)):
                 continue  # the event is pruned, though this member has not deleted it yet
-            ttl_fields = event_fields(record_of(view, revision, value))
+            ttl_fields = ttl_records.event_fields(ttl_records.record_of(view, revision, value))
         yield b"%b%d " % (row, len(value))  # the length keeps the boundaries between values unambiguous
         yield value
         yield ttl_fields

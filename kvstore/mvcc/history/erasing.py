@@ -54,7 +54,7 @@ async def erase_rows(store: MvccStore) -> None:
     budget = store.background_budget()
     number = store.erased + 1
     while _is_oldest_unfinished(store, number):
-        await store.engine.settle(budget)  # waits until RocksDB will not delay a write
+        await store.engine.wait_for_memtable(budget)
         await fail_async("eraseBeforeBatch")
         if store.versions_missing_until:  # wait for reindexing.py to finish rebuilding the rows of `versions`
             await asyncio.sleep(_POLL_SECONDS)

@@ -7,9 +7,9 @@
 A step is a range of keys with the same revision. Steps arise where a prefix has its own maximum age. How far the
 history is pruned is stored as steps and not by prefix, so that it stays correct when the retention policy changes.
 
-A topic with limits may begin later than its step, and even after the compact revision. That start applies only to
-reads of that one topic. If it were a step of `MvccStore.horizon`, a read of a wider range would lose the changes of all
-its other keys too. Instead, the topic's old messages are deleted up to `MvccStore.pruned`, and wider reads skip them.
+A topic with limits may begin later than its step. The field `topics` has that start, which applies only to ranges
+within the topic. For example, if a topic in the first step begins at revision 25, then `highest` returns 25 for its
+keys, but 10 for the whole step. So a topic's limits never make a wider read fail.
 """
 
 from bisect import bisect_left, bisect_right
@@ -21,6 +21,9 @@ from kvstore.common.topics import topic_prefix
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import HistoryHorizon, TopicStart
 
+# History that must be retained: (the oldest revision, the low key, the high key or None if there is no upper bound).
+Hold = tuple[int, bytes, bytes | None]
+
 
 @final
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,7 @@ class Horizon:
     keys: tuple[bytes, ...] = (b"",)  # the first key of each step, in order; a step is a key range with one revision
     revisions: tuple[int, ...] = (0,)  # the revision of each step; 0 prunes nothing
     # Maps a topic's prefix to the first revision that the topic retains.
+    # Equality ignores this field, because only the steps decide which rows are deleted.
     topics: dict[bytes, int] = field(default_factory=dict, compare=False)
 
     @staticmethod
@@ -45,24 +49,25 @@ class Horizon:
     @staticmethod
     def of_prefixes(revisions: Mapping[bytes, int]) -> "Horizon":
         """Build a horizon in which each key has the revision of its longest prefix. The empty prefix is required."""
-        # A key's longest prefix can change only where the keys of a prefix begin or end.
-        step_starts = set(revisions)
-        for prefix in revisions:
-            if prefix.strip(b"\xff"):  # otherwise no key comes after the keys of this prefix
-                step_starts.add(schema.after(prefix))
-
-        steps = []
-        for step_start in step_starts:
-            longest_prefix = max(filter(step_start.startswith, revisions), key=len)
-            steps.append((step_start, revisions[longest_prefix]))
-        return Horizon.of(steps)
+        return Horizon.of(prefix_steps(revisions).items())
 
     @staticmethod
-    def decode(message: HistoryHorizon, least: int = 0) -> "Horizon":
-        """Build a horizon from its message. No key gets a revision below `least`."""
+    def of_range(low: bytes, high: bytes | None, revision: int) -> "Horizon":
+        """Build a horizon in which the keys [low, high) have `revision`, and all others have 0."""
+        if high is None:
+            return Horizon.of([(low, revision)])
+        if high <= low:
+            return Horizon()
+        return Horizon.of([(low, revision), (high, 0)])
+
+    @staticmethod
+    def decode(message: HistoryHorizon, min_revision: int = 0) -> "Horizon":
+        """Build a horizon from its message. No key gets a revision below `min_revision`."""
         steps = Horizon.of(zip(message.keys, message.revisions, strict=True))
         topics = {topic.prefix: topic.revision for topic in message.topics}
-        return steps.raised(Horizon(revisions=(least,), topics=topics))
+        decoded = Horizon(steps.keys, steps.revisions, topics)
+        floor = Horizon(revisions=(min_revision,))
+        return decoded.raised(floor)
 
     def encode(self) -> HistoryHorizon:
         topics = [TopicStart(prefix=prefix, revision=revision) for prefix, revision in sorted(self.topics.items())]
@@ -101,7 +106,7 @@ class Horizon:
         return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
 
     def raised(self, other: "Horizon") -> "Horizon":
-        """Return a horizon in which each key has the later of its two revisions."""
+        """Return a horizon in which each key and each topic has the later of its two revisions."""
         steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.zip_steps(other))
         topics = {}
         for topic in sorted({*self.topics, *other.topics}):
@@ -110,11 +115,8 @@ class Horizon:
                 topics[topic] = start
         return Horizon(steps.keys, steps.revisions, topics)
 
-    def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
-        """Return a horizon that is lowered so that it prunes none of the history in `holds`.
-
-        Each hold is (oldest revision to retain, low key, high key or None).
-        """
+    def held(self, holds: Sequence[Hold]) -> "Horizon":
+        """Return only the steps, without `topics`, lowered so that they prune none of the history in `holds`."""
         revisions = list(self.revisions)
         for revision, low, high in holds:
             for step in self._overlapping_steps(low, high):
@@ -122,5 +124,22 @@ class Horizon:
         return Horizon.of(zip(self.keys, revisions, strict=True))
 
     def capped(self, revision: int) -> "Horizon":
-        """Return a horizon in which no key has a later revision than `revision`."""
+        """Return only the steps, without `topics`, lowered to at most `revision`."""
         return Horizon.of((key, min(ours, revision)) for key, ours in zip(self.keys, self.revisions, strict=True))
+
+
+def prefix_steps(value_by_prefix: Mapping[bytes, int]) -> dict[bytes, int]:
+    """Give each key the value of its longest prefix, and return the value of each step by its first key.
+
+    For example, {"": 10, "logs/": 40} becomes {"": 10, "logs/": 40, "logs0": 10}.
+    """
+    first_keys = set(value_by_prefix)
+    for prefix in value_by_prefix:
+        if prefix.strip(b"\xff"):  # otherwise no key comes after the keys of this prefix
+            first_keys.add(schema.after(prefix))
+
+    steps = {}
+    for first_key in first_keys:
+        longest_prefix = max(filter(first_key.startswith, value_by_prefix), key=len)
+        steps[first_key] = value_by_prefix[longest_prefix]
+    return steps

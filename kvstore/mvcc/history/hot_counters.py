@@ -4,8 +4,8 @@ A *counter* is a user's key whose value is an integer. The result is a `Horizon`
 *step*) to the revision before which its history is pruned. An empty Horizon prunes nothing.
 """
 
-import re
-from collections import Counter
+from collections import defaultdict
+from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final
 
@@ -13,21 +13,22 @@ from kvstore.common.reserved import is_internal
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.retention import NOTHING_DUE, bytes_written_by, due_revision, first_revision_reaching
+from kvstore.mvcc.history.retention import NOTHING_DUE, due_revision
+from kvstore.mvcc.history.written_bytes import revision_bytes_before
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.pb.kv_pb2 import KeyValue
 
-# The history may exceed its size limit by 1/SPARED_PARTS before keys other than counters are pruned.
+# server/space/history_pruning.py lets the history exceed its limit by 1/SPARED_PARTS before it prunes other keys.
 SPARED_PARTS: Final = 16
 SAMPLES: Final = 256
 HOT_SAMPLES: Final = 6  # a key or prefix that occurs in this many samples is hot
 # Maximum number of steps in the horizon (horizon.py). It is limited because every pruning rewrites all steps.
 STEPS_MAX: Final = 1024
 PREFIX_BYTES_MAX: Final = 256
-_NO_COUNTER: Final = b""  # stands for the key of every sample that is not a counter
-_SEGMENT: Final = re.compile(rb"[^/:._|-]*[/:._|-]*")  # splits "hits/eu:7" into "hits/", "eu:", "7" and ""
+_EXTRA_SAMPLED_BYTES: Final = MARK_BYTES  # the smallest amount of history whose size the store can measure
+_SEPARATORS: Final = b"/:._|-"
 
 
 def counter_horizon(store: MvccStore, limit: int) -> Horizon:
@@ -44,50 +45,56 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
     if prune_before == NOTHING_DUE:
         return Horizon()
 
-    # Start sampling MARK_BYTES of writes earlier, because a small limit leaves too few revisions after `prune_before`.
-    first_sampled = first_revision_reaching(store, bytes_written_by(store, prune_before) - MARK_BYTES, prune_before)
-    samples = _sample_keys(store, first_sampled)
-    are_mostly_counters = samples[_NO_COUNTER] < samples.total() / 2
+    # Start a little earlier, because a small limit leaves too few revisions after `prune_before`.
+    first_sampled = revision_bytes_before(store, prune_before, _EXTRA_SAMPLED_BYTES)
+    samples = [_counter_key(event) for event in _sample_events(store, first_sampled)]
+    counter_keys = [key for key in samples if key is not None]
+    are_mostly_counters = len(counter_keys) > len(samples) / 2
     if not are_mostly_counters:
         return Horizon()
     other_keys = {b"": 0}  # the empty prefix matches every key, and revision 0 prunes nothing
-    return Horizon.of_prefixes(other_keys | dict.fromkeys(_hot_prefixes(samples), prune_before))
+    return Horizon.of_prefixes(other_keys | dict.fromkeys(_hot_prefixes(counter_keys), prune_before))
 
 
-def _sample_keys(store: MvccStore, first_revision: int) -> Counter[bytes]:
-    """Count the keys in a sample of the revisions from `first_revision` to the compact revision."""
+def _sample_events(store: MvccStore, first_revision: int) -> Iterator[bytes]:
+    """Yield the first event of some of the revisions from `first_revision` to the compact revision."""
     revision_count = store.compact_revision - first_revision + 1
-    samples: Counter[bytes] = Counter()
     for number in range(SAMPLES):
         # Pick revisions pseudo-randomly, because a fixed stride could miss counters that are written in rotation.
         spread = int.from_bytes(sha256(b"%d" % number).digest(), "big")
         revision = first_revision + spread % revision_count
         event = store.get(schema.event_row(revision, sub=0))
         if event is not None:
-            samples[_counter_key(event)] += 1
-    return samples
+            yield event
 
 
-def _counter_key(event: bytes) -> bytes:
-    """Return the beginning of the event's key if the event writes a user's counter, or else _NO_COUNTER."""
+def _counter_key(event: bytes) -> bytes | None:
+    """Return the beginning of the event's key, or None unless the event writes a counter."""
     if is_delete(event):
-        return _NO_COUNTER
+        return None
     kv = KeyValue.FromString(event_kv(event))
     is_number = kv.value.removeprefix(b"-").isdigit()
     if not is_number or is_internal(kv.key):
-        return _NO_COUNTER
+        return None
     return kv.key[:PREFIX_BYTES_MAX]
 
 
-def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
-    """Return the longest prefixes with enough samples. This consumes `samples`.
+def _hot_prefixes(keys: list[bytes]) -> list[bytes]:
+    """Return the longest prefixes with enough samples.
 
     Each round takes the longest entry. Unless that is hot, its count moves to a shorter prefix, until only the empty
     prefix is left. Trailing digits are always removed, so that keys which differ only in an ID share a prefix. For
     example, "hits/user17" is shortened to "hits/user", then to "hits/", and then to "".
     """
+    samples: defaultdict[bytes, int] = defaultdict(int)  # by prefix
+    for key in keys:
+        samples[key] += 1
+
     hot: list[bytes] = []
-    while prefix := max(samples, key=len, default=b""):
+    while samples:
+        prefix = max(samples, key=len)
+        if not prefix:
+            break
         count = samples.pop(prefix)
         stem = prefix.rstrip(b"0123456789")
         if stem != prefix:
@@ -95,7 +102,12 @@ def _hot_prefixes(samples: Counter[bytes]) -> list[bytes]:
         elif count >= HOT_SAMPLES:
             hot.append(prefix)
         else:
-            segments = _SEGMENT.findall(prefix)[:-1]  # the final match is empty
-            parent = b"".join(segments[:-1])
-            samples[parent] += count
+            samples[_parent_prefix(prefix)] += count
     return hot
+
+
+def _parent_prefix(prefix: bytes) -> bytes:
+    """Drop the last segment: "hits/eu:" becomes "hits/", which becomes empty."""
+    trimmed = prefix.rstrip(_SEPARATORS)
+    last_separator = max(trimmed.rfind(separator) for separator in _SEPARATORS)  # -1 if there is none
+    return trimmed[: last_separator + 1]

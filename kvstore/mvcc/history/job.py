@@ -27,7 +27,7 @@ class Job:
 
     async def write(self, batch: WriteBatch, progress_row: bytes, revision: int) -> None:
         """Write the batch, and atomically store the revision that the job has reached. Raises StateReplaced."""
-        await self.engine.settle(self.budget)  # waits until RocksDB will not delay the write
+        await self.engine.wait_for_memtable(self.budget)
         self.raise_if_replaced()
         batch.put(progress_row, schema.pack_u64(revision))
         self._store.write(batch)

@@ -3,12 +3,14 @@
 A long read is throttled to half a core, like compaction, because it can last for minutes while other clients read and
 write. No view or iterator stays open between two yielded lists, since it would keep old files in use.
 
-`reader.horizon` gives the revision at which each key's history begins. `reader.pruned` is the same, except that it is
-later for topics whose own limits have removed messages.
+History may be pruned during a read. Two boundaries matter, each of which has a revision for every key:
+
+    reader.horizon   where the history begins; a read that needs earlier events fails
+    reader.pruned    the same, but later for topics with limits; earlier events are skipped silently
 """
 
 from collections.abc import AsyncGenerator
-from typing import Final
+from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
@@ -19,63 +21,86 @@ from kvstore.mvcc.store import EngineReader
 LIST_EVENTS: Final = 1024
 LIST_BYTES: Final = 512 << 10
 _UNTHROTTLED_SLICES: Final = 4  # a read is throttled after this many time slices
+_OLDEST_RETAINED: Final = schema.event_from(0)
 
 
 async def events_of(
     reader: EngineReader,
     low: bytes,
     high: bytes | None,
-    first: bytes,
-    end: bytes,
+    first_row: bytes,
+    end_row: bytes,
     *,
     backwards: bool = False,
-    enough: int = 0,
+    list_events: int = 0,
 ) -> AsyncGenerator[list[StoredEvent], None]:
-    """Yield the events on the keys [low, high) whose rows are in [first, end), in non-empty lists of limited size.
+    """Yield the events on the keys [low, high) whose rows are in [first_row, end_row), in non-empty lists.
 
-    If `first` is `event_from(0)`, reading starts at the oldest revision that is retained for all these keys. Raises
-    KvError if some of the events are pruned, except that messages pruned by a topic's limits are skipped.
+    Raises KvError if some of them are pruned. But if `first_row` is `event_from(0)`, whatever is retained is read.
 
-    enough: a list is yielded as soon as it has this many events, for a caller that may need no more. With 0, only
-    LIST_EVENTS and LIST_BYTES limit a list.
+    list_events: if not 0, a list is yielded as soon as it has this many events, for a caller that may need no more.
     """
-    # A read of all retained history does not fail if more history is pruned meanwhile. It skips the newly pruned events
-    # instead.
-    follows_pruning = first == schema.event_from(0)
-    if follows_pruning:
-        first = schema.event_from(reader.horizon.highest(low, high))
-    search = EventSearch(low, high, first, end, backwards)
-    _check_retained(reader, low, high, search.first_revision)
-
-    events_max = enough if 0 < enough < LIST_EVENTS else LIST_EVENTS
-    budget = reader.budget()
-    slices_used = 0
+    events_max = list_events if 0 < list_events < LIST_EVENTS else LIST_EVENTS
+    tolerates_pruning = first_row == _OLDEST_RETAINED
+    if tolerates_pruning:
+        first_row = schema.event_from(reader.horizon.highest(low, high))
+    search = EventSearch(low, high, first_row, end_row, backwards)
+    lists = _ListReader(reader, low, high, search, events_max)
+    lists.raise_if_behind_horizon()
 
     while not search.done:
+        events = await lists.read(tolerates_pruning=tolerates_pruning)
+        if not events:
+            continue
+        yield events
+        if not backwards:
+            tolerates_pruning = False  # skipping events would leave a gap after those that the caller has now
+
+
+@final
+class _ListReader:
+    """Collects the results of a search in lists of limited size."""
+
+    def __init__(
+        self, reader: EngineReader, low: bytes, high: bytes | None, search: EventSearch, events_max: int
+    ) -> None:
+        self._reader = reader
+        self._low = low
+        self._high = high
+        self._search = search
+        self._events_max = events_max
+        self._budget = reader.budget()  # the time slice
+        self._slices_used = 0
+
+    async def read(self, *, tolerates_pruning: bool) -> list[StoredEvent]:
+        """Return the next list. If the horizon passes the read meanwhile, either drop those events or raise KvError."""
         events: list[StoredEvent] = []
         size = 0
-        while not search.done and size < LIST_BYTES and len(events) < events_max:
-            if budget.spent():
-                slices_used += 1
-                if slices_used == _UNTHROTTLED_SLICES:
-                    budget = reader.background_budget()
-                await budget.pause()
-
-            if not follows_pruning:
-                _check_retained(reader, low, high, search.first_revision)
-            step_events = _unpruned(reader, search.step(reader))
+        while not self._search.done and size < LIST_BYTES and len(events) < self._events_max:
+            if self._budget.spent():
+                await self._pause()
+            if not tolerates_pruning:
+                self.raise_if_behind_horizon()
+            step_events = _unpruned(self._reader, self._search.step(self._reader))
             events += step_events
             size += sum([len(event) for _, event in step_events])
+        return self._from_horizon_on(events) if tolerates_pruning else events
 
-        if follows_pruning:  # drop the events that were pruned during the pauses above
-            first = schema.event_from(reader.horizon.highest(low, high))
-            events = [(row, event) for row, event in events if row >= first]
-        if events:
-            if not backwards:
-                # Skipping pruned events would now leave a gap in the caller's results, so from here on they cause an
-                # error.
-                follows_pruning = False
-            yield events
+    def raise_if_behind_horizon(self) -> None:
+        revision = self._search.first_revision
+        oldest = self._reader.horizon.highest(self._low, self._high)
+        if revision < oldest:
+            raise pruned_error(self._reader, f"revision {revision}", oldest)
+
+    def _from_horizon_on(self, events: list[StoredEvent]) -> list[StoredEvent]:
+        oldest_row = schema.event_from(self._reader.horizon.highest(self._low, self._high))
+        return [(row, event) for row, event in events if row >= oldest_row]
+
+    async def _pause(self) -> None:
+        self._slices_used += 1
+        if self._slices_used == _UNTHROTTLED_SLICES:
+            self._budget = self._reader.background_budget()
+        await self._budget.pause()
 
 
 def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEvent]:
@@ -87,10 +112,3 @@ def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEve
     if oldest_row >= schema.event_from(max(pruned.revisions)):
         return events
     return [(row, event) for row, event in events if row >= schema.event_from(pruned.at(event_key(event)))]
-
-
-def _check_retained(reader: EngineReader, low: bytes, high: bytes | None, revision: int) -> None:
-    """Raise KvError if events from this revision on are pruned."""
-    oldest = reader.horizon.highest(low, high)
-    if revision < oldest:
-        raise pruned_error(reader, f"revision {revision}", oldest)

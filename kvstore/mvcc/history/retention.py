@@ -1,22 +1,23 @@
-"""The retention policy: how large the history is, and how much of it must be pruned. pruning.py deletes the rows.
+"""The retention policy (a `HistoryBudget`): where the history should start, given its limits of size and age.
+
+    first revision ........... due revision ........... compact revision ........... current revision
+                  to be pruned              retained                     never pruned
 
 The history's size is the bytes written between its first revision and the compact revision; the quota counts everything
-later. The size marks of live.py record how many bytes had been written by a revision. So space that RocksDB has not yet
-reclaimed never counts, and no events have to be read. If some keys are pruned further than others, these marks do not
-suffice, and size.py measures the history instead.
-
-A revision is *due* if the policy (a `HistoryBudget`) wants the history before it pruned. A `Horizon` has such a
-revision for each range of keys. `store.live.base_written` is the number of bytes written by the compact revision.
+later. Prefixes may have maximum ages of their own, so a `Horizon` has a revision for each range of keys.
 """
 
-from bisect import bisect_left
-from functools import cache, partial
+from functools import cache
 from typing import Final
 
-from kvstore.mvcc import schema
-from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.horizon import Horizon, prefix_steps
 from kvstore.mvcc.history.records import newest_at, time_of
-from kvstore.mvcc.live import NO_MARK, mark_at
+from kvstore.mvcc.history.written_bytes import (
+    bytes_written_up_to,
+    bytes_written_up_to_compaction,
+    revision_bytes_before,
+    revision_bytes_before_compaction,
+)
 from kvstore.mvcc.store import REVISION_EMPTY, REVISION_FIRST_CHANGE, MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 
@@ -29,95 +30,63 @@ _DAY_SECONDS: Final = 86_400
 _UNLIMITED_AGE_SECONDS: Final = 2**64
 
 
-def bytes_written_by(store: MvccStore, revision: int) -> int:
-    """Return how many bytes had been written by the last size mark at or before `revision`."""
-    mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-    if mark == NO_MARK:
-        return 0
-    _, written = mark
-    return written
+def tolerated_excess(limit: int) -> int:
+    return limit // SLACK
 
 
 def history_bytes(store: MvccStore) -> int:
     if store.first_revision == store.compact_revision:
         return 0
-    return max(store.live.base_written - bytes_written_by(store, store.first_revision), 0)
+    return max(bytes_written_up_to_compaction(store) - bytes_written_up_to(store, store.first_revision), 0)
 
 
 def due_revision(store: MvccStore, policy: HistoryBudget, now: int) -> int:
     """Return the revision before which history must be pruned, or NOTHING_DUE. `now` is in ns since 1970."""
     history_start = store.first_revision
-    due = history_start
+    new_start = history_start
     if policy.HasField("bytes"):
-        due = _due_by_size(store, policy.bytes)
+        new_start = _start_by_size(store, policy.bytes)
     if policy.HasField("age_seconds"):
         # The result applies to all keys, so only the longest age counts. `due_horizon` applies the shorter ones.
         prefix_ages = [rule.age_seconds for rule in policy.prefixes]
         longest_age = max([policy.age_seconds, *prefix_ages])
-        due = max(due, _due_by_age(store, longest_age, history_start, now))
-    return due if due > max(history_start, REVISION_EMPTY) else NOTHING_DUE
-
-
-def _due_by_size(store: MvccStore, limit: int) -> int:
-    """Return the revision to prune to, so that the history has at most about `limit` bytes."""
-    if not limit:  # a limit of 0 retains no history
-        return store.compact_revision
-    if history_bytes(store) <= limit + limit // SLACK:
-        return store.first_revision
-    return first_revision_reaching(store, store.live.base_written - limit, store.compact_revision)
-
-
-def first_revision_reaching(store: MvccStore, written: int, last: int) -> int:
-    """Return the first retained revision at which the total bytes written reach `written`, capped at `last`."""
-    history_start = store.first_revision
-    return history_start + bisect_left(range(history_start, last), written, key=partial(bytes_written_by, store))
-
-
-def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
-    """Return the horizon that retains `extra_bytes` more than `due`. Slow subscriptions may delay pruning that far."""
-    if not extra_bytes:
-        return due
-
-    @cache
-    def with_extra_bytes(revision: int) -> int:
-        return first_revision_reaching(store, bytes_written_by(store, revision) - extra_bytes, revision)
-
-    return Horizon.of(zip(due.keys, map(with_extra_bytes, due.revisions), strict=True))
-
-
-def held_bytes(store: MvccStore, due: Horizon) -> int:
-    """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
-    most_overdue = 0
-    for _, due_at, history_start in due.zip_steps(store.horizon):
-        overdue = bytes_written_by(store, due_at) - bytes_written_by(store, history_start)
-        most_overdue = max(most_overdue, overdue)
-    return most_overdue
+        new_start = max(new_start, _start_by_age(store, longest_age, history_start, now))
+    return new_start if _prunes_anything(history_start, new_start) else NOTHING_DUE
 
 
 def due_horizon(store: MvccStore, policy: HistoryBudget, now: int) -> Horizon:
     """Return the revision at which each key's history should begin, given the maximum age for its prefix."""
     default_age = policy.age_seconds if policy.HasField("age_seconds") else _UNLIMITED_AGE_SECONDS
     prefix_ages = {rule.prefix: rule.age_seconds for rule in policy.prefixes}
-    # Here a Horizon maps each key to its maximum age, and not to a revision.
-    ages = Horizon.of_prefixes({b"": default_age} | prefix_ages)
+    age_from_key = prefix_steps({b"": default_age} | prefix_ages)  # has the keys at which the maximum age changes
+    cached_start_by_age = cache(_start_by_age)  # most ranges of keys have the same age and start
 
-    @cache  # most ranges of keys have the same age and start
-    def due_for_range(age: int, history_start: int) -> int:
-        return _due_by_age(store, age, history_start, now)
+    new_starts = []
+    age = default_age
+    for first_key in sorted({*age_from_key, *store.horizon.keys}):
+        age = age_from_key.get(first_key, age)
+        new_start = cached_start_by_age(store, age, store.horizon.at(first_key), now)
+        new_starts.append((first_key, new_start))
+    return Horizon.of(new_starts)
 
-    return Horizon.of(
-        (key, due_for_range(age, history_start)) for key, age, history_start in ages.zip_steps(store.horizon)
-    )
+
+def _start_by_size(store: MvccStore, limit: int) -> int:
+    """Return where the history should start, so that it has at most about `limit` bytes."""
+    if not limit:  # a limit of 0 retains no history
+        return store.compact_revision
+    if history_bytes(store) <= limit + tolerated_excess(limit):
+        return store.first_revision
+    return revision_bytes_before_compaction(store, limit)
 
 
-def _due_by_age(store: MvccStore, max_age_seconds: int, history_start: int, now: int) -> int:
-    """Return the revision to prune to, so that the history is at most `max_age_seconds` old."""
-    if store.compact_revision <= max(history_start, REVISION_EMPTY):
+def _start_by_age(store: MvccStore, max_age_seconds: int, history_start: int, now: int) -> int:
+    """Return where the history should start, so that it is at most `max_age_seconds` old."""
+    if not _prunes_anything(history_start, store.compact_revision):
         return history_start
     max_age_ns = max_age_seconds * SECOND_NS
     cutoff = now - max_age_ns
     oldest_time = time_of(store, max(history_start, REVISION_FIRST_CHANGE))
-    is_young_enough = oldest_time >= cutoff - max_age_ns // SLACK
+    is_young_enough = oldest_time >= cutoff - tolerated_excess(max_age_ns)
     if is_young_enough:
         return history_start
 
@@ -128,11 +97,33 @@ def _due_by_age(store: MvccStore, max_age_seconds: int, history_start: int, now:
     return max(history_start, min(newest_too_old, store.compact_revision))
 
 
+def _prunes_anything(old_start: int, new_start: int) -> bool:
+    """Whether moving the history's start drops a revision. There is none before that of the empty store."""
+    return new_start > max(old_start, REVISION_EMPTY)
+
+
+def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
+    """Return `due`, moved back by `extra_bytes` of history. Slow subscriptions may delay pruning that far."""
+    if not extra_bytes:
+        return due
+    moved_back = {revision: revision_bytes_before(store, revision, extra_bytes) for revision in set(due.revisions)}
+    return Horizon.of((first_key, moved_back[revision]) for first_key, _, revision in due.ranges())
+
+
+def held_bytes(store: MvccStore, due: Horizon) -> int:
+    """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
+    most_overdue = 0
+    for _, due_at, history_start in due.zip_steps(store.horizon):
+        overdue = bytes_written_up_to(store, due_at) - bytes_written_up_to(store, history_start)
+        most_overdue = max(most_overdue, overdue)
+    return most_overdue
+
+
 def daily_bytes(store: MvccStore, now: int) -> int:
     """Estimate the bytes written per day from the last day, or from a shorter time if the history is younger."""
     day_ago = now - _DAY_SECONDS * SECOND_NS
     start_revision = max(newest_at(store, day_ago), store.first_revision)
-    written = store.live.written - bytes_written_by(store, start_revision)
+    written = store.live.written - bytes_written_up_to(store, start_revision)
 
     # The revision of the empty store has no timestamp, so use the time of the first change instead.
     first_change = REVISION_FIRST_CHANGE if start_revision == REVISION_EMPTY else start_revision

@@ -1,14 +1,12 @@
 """The size of a history in which some keys are pruned further than others.
 
-The size marks of live.py record what was written, not what pruning has left of it. So the revisions in which some keys
-are pruned are measured by reading their events. The sizes are cached for runs of consecutive revisions, and a run is
-read again only after more of it has been pruned.
-
-A *size mark* records how many bytes had been written by a revision, and there is one for every MARK_BYTES. A `Horizon`
-maps each key to the revision before which it is pruned. So the history has two sections:
+A `Horizon` maps each key to the revision before which it is pruned. A *size mark* records the total bytes written up to
+a revision, once for every MARK_BYTES. Marks do not show what pruning has left, so the history has two sections:
 
     lowest revision of the horizon ....... highest revision of the horizon ....... compact revision
                  partly pruned: read from events             unpruned: taken from size marks
+
+The sizes of the first section are cached for runs of revisions. A run is read again only after more of it is pruned.
 """
 
 from collections.abc import AsyncGenerator
@@ -17,7 +15,13 @@ from typing import Final, NamedTuple, final
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.retention import NOTHING_DUE, SLACK, bytes_written_by, first_revision_reaching
+from kvstore.mvcc.history.retention import NOTHING_DUE, tolerated_excess
+from kvstore.mvcc.history.written_bytes import (
+    bytes_written_up_to,
+    bytes_written_up_to_compaction,
+    first_revision_reaching,
+    revision_bytes_before_compaction,
+)
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
@@ -26,7 +30,7 @@ from kvstore.mvcc.walk import walk
 CHANGE_BYTES: Final = 64  # added to the size of each change, for its row keys and its share of the entry's record
 
 
-async def retained(
+async def retained_change_sizes(
     store: MvccStore, horizon: Horizon, first: int, end: int, budget: Budget
 ) -> AsyncGenerator[tuple[int, int], None]:
     """Yield the revision and the size of each change in the revisions [first, end) that `horizon` does not prune."""
@@ -51,24 +55,29 @@ class _Measurement(NamedTuple):
 
 @final
 class _Tally:
-    """Collects the sizes of consecutive revisions into measurements of about MARK_BYTES each."""
+    """Collects the sizes of consecutive revisions into measurements of about MARK_BYTES each.
+
+    For example, the revisions 1, 2 and 3, each with 40 % of MARK_BYTES, give the measurements [1, 3) and [3, 4).
+    """
 
     def __init__(self, first_revision: int) -> None:
         self.measurements: list[_Measurement] = []
-        self.end = first_revision  # the first revision that is not covered yet
+        self.covered_until = first_revision  # exclusive
 
     def extend_to(self, end: int, size: int) -> None:
-        """Cover the revisions before `end`, which add `size` bytes. A revision is never split between measurements."""
-        first = self.end
-        self.end = end
-        if self.measurements:
+        """Cover the revisions before `end`, which add `size` bytes."""
+        if self._belongs_to_last(end, size):
             last = self.measurements[-1]
-            continues_last_revision = first == end
-            if continues_last_revision or last.size + size <= MARK_BYTES:
-                self.measurements[-1] = _Measurement(last.first, end, last.size + size)
-                return
-        if first < end:
-            self.measurements.append(_Measurement(first, end, size))
+            self.measurements[-1] = _Measurement(last.first, end, last.size + size)
+        elif end > self.covered_until:
+            self.measurements.append(_Measurement(self.covered_until, end, size))
+        self.covered_until = end
+
+    def _belongs_to_last(self, end: int, size: int) -> bool:
+        if not self.measurements:
+            return False
+        is_same_revision = end == self.covered_until  # the changes of one revision are never split
+        return is_same_revision or self.measurements[-1].size + size <= MARK_BYTES
 
 
 @final
@@ -89,15 +98,15 @@ class HistorySize:
     def _unpruned_bytes(self) -> int:
         """Return the size of the revisions in which no key is pruned, from the size marks (live.py)."""
         store = self._store
-        last_pruned = self._horizon.highest() - 1
-        written_by_last_pruned = bytes_written_by(store, last_pruned)
+        last_pruned_revision = self._horizon.highest() - 1
+        bytes_up_to_pruned = bytes_written_up_to(store, last_pruned_revision)
 
-        # Start at the first mark after the pruned revisions, so that no pruned change is included.
-        next_mark = first_revision_reaching(store, written_by_last_pruned + 1, store.compact_revision)
-        written_by_next_mark = bytes_written_by(store, next_mark)
-        if written_by_next_mark <= written_by_last_pruned:
+        # Start at the next mark, which is the first with a larger total, so that no pruned change is included.
+        next_mark_revision = first_revision_reaching(store, bytes_up_to_pruned + 1, store.compact_revision)
+        bytes_up_to_next_mark = bytes_written_up_to(store, next_mark_revision)
+        if bytes_up_to_next_mark <= bytes_up_to_pruned:
             return 0  # there is no such mark
-        return max(store.live.base_written - written_by_next_mark, 0)
+        return max(bytes_written_up_to_compaction(store) - bytes_up_to_next_mark, 0)
 
     async def measure(self, horizon: Horizon) -> None:
         """Measure the revisions in which `horizon` prunes only some keys.
@@ -109,30 +118,30 @@ class HistorySize:
         changed_intervals = _changed_intervals(self._horizon, horizon)
         tally = _Tally(first_revision=min(horizon.revisions))
 
-        async def read_gap_before(end: int) -> None:
-            async for revision, size in retained(self._store, horizon, tally.end, end, budget):
-                tally.extend_to(revision + 1, size)
-
         for cached in self._measurements:
             await budget.pause_if_spent()
             is_outdated = any(cached.overlaps(*interval) for interval in changed_intervals)
             if not is_outdated:
-                await read_gap_before(cached.first)
+                await self._read_into(tally, horizon, tally.covered_until, cached.first, budget)
                 tally.extend_to(cached.end, cached.size)
 
         await budget.pause_if_spent()
         first_unpruned = horizon.highest()
-        await read_gap_before(first_unpruned)
+        await self._read_into(tally, horizon, tally.covered_until, first_unpruned, budget)
         tally.extend_to(first_unpruned, size=0)  # the revisions after the last retained change have been read too
 
         self._horizon = horizon
         self._measurements = tally.measurements
 
+    async def _read_into(self, tally: _Tally, horizon: Horizon, first: int, end: int, budget: Budget) -> None:
+        async for revision, size in retained_change_sizes(self._store, horizon, first, end, budget):
+            tally.extend_to(revision + 1, size)
+
     def due_revision(self, limit: int) -> int:
         """Return the revision before which all keys must be pruned for the history to fit, or NOTHING_DUE."""
         store = self._store
         excess = self.bytes - limit
-        if excess <= limit // SLACK:  # tolerate a small excess, so that pruning runs less often
+        if excess <= tolerated_excess(limit):  # so that pruning runs less often
             return NOTHING_DUE
 
         for measurement in self._measurements:
@@ -140,7 +149,7 @@ class HistorySize:
             if excess <= 0:
                 return measurement.end
         # Dropping all partly pruned revisions is not enough, so keep only the last `limit` bytes that were written.
-        return first_revision_reaching(store, store.live.base_written - limit, store.compact_revision)
+        return revision_bytes_before_compaction(store, limit)
 
 
 def _changed_intervals(old: Horizon, new: Horizon) -> set[tuple[int, int]]:

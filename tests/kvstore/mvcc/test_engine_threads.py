@@ -5,7 +5,7 @@ import os
 import pytest
 
 from kvstore.mvcc.engine import Engine, StoreCorrupt
-from kvstore.mvcc.engine.disk_threads import DiskThreads
+from kvstore.mvcc.engine.disk_threads import WriteBack, new_thread_pool
 
 KEYS = [b"%04d" % (number * 7 % 1001) for number in range(1000)]
 
@@ -38,12 +38,13 @@ def test_only_new_files_that_have_grown_are_written_back(tmp_path, monkeypatch):
     )
     for size, name in enumerate(["999997.sst", "999998.sst", "999999.blob", "1000000.sst", "1000001.sst", "LOG"], 1):
         (tmp_path / name).write_bytes(bytes(size))
-    threads = DiskThreads(tmp_path)
-    threads.write_back()
-    threads._under_way.result()
+    threads = new_thread_pool()
+    write_back = WriteBack(threads, tmp_path)
+    write_back.start()
+    write_back._last_job.result()
     (tmp_path / "999999.blob").write_bytes(bytes(9))
-    threads.write_back()
-    threads.close()
+    write_back.start()
+    threads.shutdown()
     assert sizes == [2, 3, 4, 5, 9]
 
 

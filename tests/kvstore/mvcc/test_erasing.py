@@ -154,7 +154,7 @@ async def test_scrub_removes_erased_values_from_all_levels_during_writes(
     store = state.store
     engine = state.store.engine
     numbers = count()
-    engine._set({"max_bytes_for_level_base": "16384", "target_file_size_base": "16384"})
+    engine._db.set_options({"max_bytes_for_level_base": "16384", "target_file_size_base": "16384"})
 
     async def write(prefix: bytes, value: bytes) -> None:
         sizes = [200] * 30 + [5000]

@@ -78,7 +78,7 @@ async def test_history_returns_every_change_with_filters_and_paging(
 async def test_backward_read_survives_the_pruning_of_older_changes(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=key) for key in [b"other"] * 60 + [b"k"] * 200])
-    lists = log.events_of(state.store, b"k", b"l", event_from(0), event_from(999), backwards=True, enough=1)
+    lists = log.events_of(state.store, b"k", b"l", event_from(0), event_from(999), backwards=True, list_events=1)
     events = await anext(lists)
     await state.forget(50)
     events += [event async for later in lists for event in later]

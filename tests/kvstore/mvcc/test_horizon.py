@@ -78,10 +78,10 @@ async def test_history_retained_by_prefix_matches_a_model(
             with pytest.raises(KvError, match="has been pruned"):
                 await joined(state_at(store, key, key + b"\0", first - 1))
 
-    monkeypatch.setattr(pruning, "fail_async", crash)
-    monkeypatch.setattr(pruning, "_EVENTS", 8)
+    monkeypatch.setattr("kvstore.mvcc.history.deletion_progress.fail_async", crash)
+    monkeypatch.setattr(pruning, "_EVENTS_PER_STEP", 8)
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", seed % 2 * 10**6)
-    monkeypatch.setattr(pruning, "_VERSIONS", 4)
+    monkeypatch.setattr(pruning, "_VERSIONS_PER_STEP", 4)
     monkeypatch.setattr(pruning, "_BATCH_BYTES", 100)
     for compact in (50, 100, 150, 200):
         prefixes = [b"", *rng.sample([b"k0", b"k1", b"k11", b"k2", b"k25\0"], 3)]

@@ -19,10 +19,10 @@ from tests.kvstore.state.support import State
 
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pruning, "_EVENTS", 4)
-    monkeypatch.setattr(pruning, "_VERSIONS", 2)
+    monkeypatch.setattr(pruning, "_EVENTS_PER_STEP", 4)
+    monkeypatch.setattr(pruning, "_VERSIONS_PER_STEP", 2)
     monkeypatch.setattr(pruning, "_BATCH_BYTES", 100)
-    monkeypatch.setattr(pruning, "_HANDLED_MAX", 3)
+    monkeypatch.setattr(pruning, "_FINISHED_KEYS_MAX", 3)
 
 
 def versions(state: State) -> list[bytes]:
@@ -78,7 +78,7 @@ async def test_pruning_keeps_exactly_the_rows_that_queries_can_reach(
 
 
 async def test_frequently_changed_key_is_scanned_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pruning, "_EVENTS", 4)
+    monkeypatch.setattr(pruning, "_EVENTS_PER_STEP", 4)
     monkeypatch.setattr(pruning, "_SWEPT_ROWS_MAX", 0)
     state = State(tmp_path / "s")
     await state.apply(*[pb.PutRequest(key=key) for _ in range(50) for key in (b"a", b"b")])
@@ -134,7 +134,7 @@ async def test_interrupted_pruning_sweep_is_finished_by_reading_events(
             raise InterruptedError
 
     with monkeypatch.context() as patch:
-        patch.setattr(pruning, "fail_async", crash)
+        patch.setattr("kvstore.mvcc.history.deletion_progress.fail_async", crash)
         patch.setattr(pruning, "_BATCH_BYTES", 1)
         with pytest.raises(InterruptedError):
             await Compactor(state.store).run()

@@ -93,7 +93,7 @@ async def compare_history(store: MvccStore, rng: Random) -> None:
     first, end = sorted(rows)
     expected = [row for row in store.scan(first, end).rest() if contains(low, high, event_key(row[1]))]
     for backwards in False, True:
-        lists = events_of(store, low, high, first, end, backwards=backwards, enough=rng.choice([0, 3]))
+        lists = events_of(store, low, high, first, end, backwards=backwards, list_events=rng.choice([0, 3]))
         assert [event async for events in lists for event in events] == sorted(expected, reverse=backwards)
 
 

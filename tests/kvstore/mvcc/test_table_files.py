@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import deletes, schema
+from kvstore.mvcc import deletes, deletion_writer, schema
 from kvstore.mvcc.engine import Engine, StoreError, table_file
 from kvstore.mvcc.engine.scrubbing import scrub
 from kvstore.mvcc.engine.table_file import TableFile
@@ -29,8 +29,9 @@ async def filled(path: Path) -> State:
 
 def use_files(monkeypatch: pytest.MonkeyPatch) -> list[TableFile]:
     """Make a delete of all KEYS write two table files and a remainder. Returns a list of the ingested files."""
-    for name, value in {"BIG_DELETE": 100, "FILE_KEYS_MIN": 200, "FILE_BYTES": 12_000}.items():
-        monkeypatch.setattr(deletes, name, value)
+    monkeypatch.setattr(deletes, "BIG_DELETE", 100)
+    monkeypatch.setattr(deletion_writer, "FILE_KEYS_MIN", 200)
+    monkeypatch.setattr(deletion_writer, "FILE_BYTES", 12_000)
     files: list[TableFile] = []
     ingest = Engine.ingest
 

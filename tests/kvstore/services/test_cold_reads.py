@@ -12,7 +12,7 @@ import pytest
 from rocksdict import DbClosedError
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine, StoreCorrupt, cold_reads
+from kvstore.mvcc.engine import Engine, StoreCorrupt, cold_reads, warming_switch
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.services.stubs import Peer
@@ -29,7 +29,7 @@ class StuckDisk:
         self.key_may_exist = self._db.key_may_exist
         self.asked: list[bytes] = []
         self.resumed = threading.Event()
-        engine.cold._db, engine.cold._active_until = self, math.inf
+        engine.cold._db, engine.cold._switch.active_until = self, math.inf
 
     def get(self, rows: list[bytes]) -> Any:
         self.asked += rows
@@ -40,7 +40,7 @@ class StuckDisk:
 @pytest.fixture
 async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StuckDisk]:
     """A stuck disk. The keys `small` and `large` are on disk, at revisions 2 and 3, and `warm` is in memory."""
-    monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
+    monkeypatch.setattr(warming_switch, "_ACTIVE_SECONDS", math.inf)
     await peer.put(b"small", SMALL)
     await peer.put(b"large", LARGE)
     await peer.server.store.flush()
@@ -72,7 +72,7 @@ async def test_calls_on_cached_keys_overtake_a_read_that_waits_for_the_disk(peer
     disk.resumed.set()
     found = await read
     assert (schema.event_row(3, 0) in disk.asked) == request_.key.startswith(b"l")
-    peer.server.store.engine.cold._active_until = 0
+    peer.server.store.engine.cold._switch.active_until = 0
     usual = await peer.kv.Range(request_)
     assert found.kvs
     assert (found.kvs, found.count, found.more) == (usual.kvs, usual.count, usual.more)
@@ -118,7 +118,7 @@ async def test_apply_prefetches_only_a_few_values_of_an_untaken_txn_branch(peer,
 async def test_get_that_waited_for_the_disk_returns_a_matching_value_and_revision(peer, disk):
     read = peer.kv.Range(pb.RangeRequest(key=b"small"))
     await until(lambda: disk.asked)
-    peer.server.store.engine.cold._active_until = 0
+    peer.server.store.engine.cold._switch.active_until = 0
     await peer.put(b"small", b"new")
     disk.resumed.set()
     found = await read
@@ -173,7 +173,7 @@ async def test_corruption_is_reported_by_the_read_and_not_by_the_prefetch(engine
 async def test_only_long_disk_waits_activate_the_reader_threads(engine, monkeypatch):
     def is_active(seconds: float, blocks: int, faults: int, waited: float) -> bool:
         monkeypatch.setattr(cold_reads, "monotonic", lambda: seconds)
-        monkeypatch.setattr(cold_reads, "_usage", lambda: (blocks, faults))
+        monkeypatch.setattr(cold_reads, "_usage_of_this_thread", lambda: cold_reads._DiskUsage(blocks, faults))
         engine.cold.note_slow_read(waited)
         return engine.cold.is_active()
 
@@ -191,7 +191,7 @@ async def test_only_long_disk_waits_activate_the_reader_threads(engine, monkeypa
 async def test_short_disk_waits_activate_the_threads_only_if_they_add_up(engine, monkeypatch, reads, is_active):
     blocks = itertools.count(10**9, 8)
     monkeypatch.setattr(cold_reads, "monotonic", lambda: 1)
-    monkeypatch.setattr(cold_reads, "_usage", lambda: (next(blocks), 0))
+    monkeypatch.setattr(cold_reads, "_usage_of_this_thread", lambda: cold_reads._DiskUsage(next(blocks), 0))
     for _ in range(reads):
         engine.cold.note_slow_read(0.0002)
     assert engine.cold.is_active() == is_active
@@ -203,7 +203,7 @@ async def test_reader_threads_stay_active_only_while_many_rows_come_from_disk(
 ):
     blocks = itertools.count(0, 8)
     monkeypatch.setattr(cold_reads, "monotonic", lambda: 1)
-    monkeypatch.setattr(cold_reads, "_usage", lambda: (next(blocks), 0))
+    monkeypatch.setattr(cold_reads, "_usage_of_this_thread", lambda: cold_reads._DiskUsage(next(blocks), 0))
     for _ in range(100):
         engine.cold._read([schema.LATEST + b"001"] * rows_a_page, cold_reads._Allowance(0))
     assert engine.cold.is_active() == is_active
@@ -215,9 +215,9 @@ async def test_reader_threads_stay_active_only_while_many_rows_come_from_disk(
 async def test_slow_engine_reads_activate_the_reader_threads(engine, monkeypatch, read):
     clock = itertools.count()
     monkeypatch.setattr("kvstore.mvcc.engine.database._now", lambda: next(clock))
-    monkeypatch.setattr(cold_reads, "_usage", lambda: (8 * next(clock), 0))
-    monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
-    engine.cold._usage = 0, 0
+    monkeypatch.setattr(cold_reads, "_usage_of_this_thread", lambda: cold_reads._DiskUsage(8 * next(clock), 0))
+    monkeypatch.setattr(warming_switch, "_ACTIVE_SECONDS", math.inf)
+    engine.cold._loop_usage = cold_reads._DiskUsage(0, 0)
     assert not engine.cold.is_active()
     read(engine)
     assert engine.cold.is_active()

@@ -18,7 +18,7 @@ from pathlib import Path
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import deletes, transaction
+from kvstore.mvcc import deletes, deletion_writer, transaction
 from kvstore.mvcc.engine import Engine, table_file
 from kvstore.mvcc.engine.table_file import TableFile
 from kvstore.mvcc.history import pruning
@@ -112,9 +112,9 @@ async def delete(path: Path, point: int) -> None:
 
 async def ingest(path: Path, point: int) -> None:
     """Crash, without a flush, before or after RocksDB ingests one of the table files of a big delete."""
-    deletes.BIG_DELETE = deletes.FILE_KEYS_MIN = 50  # type: ignore[misc]
+    deletes.BIG_DELETE = deletion_writer.FILE_KEYS_MIN = 50  # type: ignore[misc]
     deletes._CHUNK = 16  # type: ignore[misc]
-    deletes.FILE_BYTES = 5000  # type: ignore[misc]
+    deletion_writer.FILE_BYTES = 5000  # type: ignore[misc]
     real = Engine.ingest
     points = count()
 
@@ -135,8 +135,8 @@ async def ingest(path: Path, point: int) -> None:
 
 
 async def compact(path: Path, point: int) -> None:
-    pruning._VERSIONS = 3  # type: ignore[misc]
-    pruning._EVENTS = 10  # type: ignore[misc]
+    pruning._VERSIONS_PER_STEP = 3  # type: ignore[misc]
+    pruning._EVENTS_PER_STEP = 10  # type: ignore[misc]
     pruning._BATCH_BYTES = 100  # type: ignore[misc]
     state = State(path)
     await state.feed(compaction_entries())

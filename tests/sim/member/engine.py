@@ -227,7 +227,7 @@ class MemoryEngine:
     def latest_rows(self, keys: list[bytes]) -> list[bytes | None]:
         return [self.get(b"l" + key) for key in keys]
 
-    def rows(self, rows: list[bytes]) -> list[bytes | None]:
+    def get_uncached(self, rows: list[bytes]) -> list[bytes | None]:
         return [self.get(row) for row in rows]
 
     def get_latest(self, key: bytes) -> bytes | None:
@@ -249,7 +249,7 @@ class MemoryEngine:
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
         pass
 
-    def check(self, iterator: object, row: bytes = b"") -> None:
+    def raise_if_failed(self, iterator: object, row: bytes = b"") -> None:
         pass
 
     def unreadable(self, what: object, row: bytes = b"") -> StoreError:
@@ -277,10 +277,10 @@ class MemoryEngine:
     def has_few_files(self) -> bool:
         return True
 
-    def crowded(self) -> bool:
+    def are_memtables_full(self) -> bool:
         return False
 
-    async def settle(self, budget: Budget) -> None:
+    async def wait_for_memtable(self, budget: Budget) -> None:
         pass
 
     async def flush(self) -> None:
@@ -289,7 +289,7 @@ class MemoryEngine:
     def _flush(self) -> None:
         self._rows.flush(len(self._rows.unflushed))
 
-    async def hold_compactions(self) -> None:
+    async def hold_merges(self) -> None:
         pass
 
     def freeze(self, path: Path) -> None:

@@ -20,7 +20,7 @@ from structlog.typing import EventDict
 
 from kvstore.backup.etcd.ttls import has_ttls
 from kvstore.errors import COMPACTED, FUTURE_REVISION, TIMEOUT, KvError
-from kvstore.mvcc import deletes
+from kvstore.mvcc import deletes, deletion_writer
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
@@ -400,7 +400,11 @@ def _big_deletes(world: World) -> Iterator[None]:
         world.mark("big_delete")
         ingest(engine, file)
 
-    with patch.multiple(deletes, BIG_DELETE=1, FILE_KEYS_MIN=1, _CHUNK=1), patch.object(MemoryEngine, "ingest", marked):
+    with (
+        patch.multiple(deletes, BIG_DELETE=1, _CHUNK=1),
+        patch.object(deletion_writer, "FILE_KEYS_MIN", 1),
+        patch.object(MemoryEngine, "ingest", marked),
+    ):
         yield
 
 

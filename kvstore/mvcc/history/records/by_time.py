@@ -1,0 +1,56 @@
+"""Finds the revision for a cluster time, which is in nanoseconds.
+
+For example, the history is pruned before revision 5, which was made at 10:00. Revision 6 was made at 10:10.
+
+    time     newest_at    revision_at    revision_since
+    09:55    5            KvError        KvError
+    10:05    5            5              6
+    10:10    6            6              6
+    10:15    6            6              7
+"""
+
+from bisect import bisect_right
+
+from kvstore.mvcc.history.records.bounds import first_known, pruned_error, shown_time, snapshot_file_error
+from kvstore.mvcc.history.records.lookup import last_time, time_of, time_or_last_time
+from kvstore.mvcc.store import REVISION_EMPTY, MvccStore
+
+
+def newest_at(store: MvccStore, time: int) -> int:
+    """Return the newest revision that was made at or before this time, or else the first known revision."""
+    oldest = first_known(store)
+    newest = store.current_revision
+    if time >= last_time(store):
+        return newest
+    # Times ascend with revisions, so a binary search counts the later revisions that were made by `time`.
+    return oldest + bisect_right(range(oldest + 1, newest + 1), time, key=lambda revision: time_of(store, revision))
+
+
+def revision_at(store: MvccStore, time: int) -> int:
+    """The newest revision that was made at or before this time; 1, the empty store, if there is none.
+
+    Raises KvError if that revision is pruned, or predates the snapshot file that the cluster was restored from.
+    """
+    revision = newest_at(store, time)
+    may_precede_history = revision > REVISION_EMPTY and revision == first_known(store)
+    if not may_precede_history:
+        return revision
+
+    history_began = time_or_last_time(store, revision)
+    if time >= history_began:
+        return revision
+    if revision == store.first_revision:
+        raise pruned_error(store, shown_time(time))
+    raise snapshot_file_error(revision, "the times of its changes are unknown")
+
+
+def revision_since(store: MvccStore, time: int) -> int:
+    """The first revision that was made at or after this time. It may be one that does not exist yet.
+
+    Raises KvError if it may have been pruned.
+    """
+    previous = newest_at(store, time - 1)
+    is_oldest_retained = store.first_revision > 0 and previous == store.first_revision
+    if is_oldest_retained and time <= time_of(store, previous):
+        raise pruned_error(store, shown_time(time))
+    return previous + 1
