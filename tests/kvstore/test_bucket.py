@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup.complete import bucket, disk, drivers
-from kvstore.backup.complete.bucket import Bucket, Link
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.link import WINDOW_BYTES_MAX, Link
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.support import s3
@@ -141,7 +142,7 @@ def test_each_kind_of_request_is_retried(s3: FaultyS3, monkeypatch: pytest.Monke
         is_first = s3.verbs.count(request.verb) == 1
         return is_first and (request.hang() if fault == "hang" else request.refuse(503, "SlowDown"))
 
-    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (0.5, 64))
+    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 0.5)
     s3.fault, folder = fail_first, Bucket(URL)
     folder.put("a", iter([b"one", b"two"]))
     assert (folder.list(), read(folder, "a")) == ([("a", 6)], b"onetwo")
@@ -151,7 +152,8 @@ def test_each_kind_of_request_is_retried(s3: FaultyS3, monkeypatch: pytest.Monke
 
 
 def test_request_to_an_unresponsive_server_times_out(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (0.1, 0.1))
+    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 0.1)
+    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MAX", 0.1)
     s3.fault = lambda request: request.hang()
     with pytest.raises(drivers.TimedOut, match=URL):
         read(Bucket(URL), "a")
@@ -205,12 +207,12 @@ def test_upload_window_adapts_when_the_link_slows_down(rate: int, latency: float
     link = Link()
     for _ in range(10):
         link.succeeded(link.window, 0.01)
-    assert link.window == bucket.WINDOW_BYTES[1]
+    assert link.window == WINDOW_BYTES_MAX
     arrived = []
     for _ in range(30):
         size = link.window
         seconds = latency + size / rate
-        arrived.append(seconds <= link.deadline(size))
+        arrived.append(seconds <= link.timeout_for(size))
         link.succeeded(size, seconds) if arrived[-1] else link.timed_out(size)
     assert all(arrived[10:])
     assert seconds <= latency + 4
@@ -225,7 +227,7 @@ def test_large_upload_deadline_keeps_growing_even_if_small_requests_are_fast(mon
     monkeypatch.setattr(drivers.FolderDriver, "put", put)
     folder = Bucket("unused")
     deadlines = []
-    folder.link.window = bucket.WINDOW_BYTES[1]
+    folder.link.window = WINDOW_BYTES_MAX
     for _ in range(3):
         with pytest.raises(drivers.TimedOut):
             folder.put("large", [bytes(bucket.CHUNK_BYTES_MIN)] * 2)

@@ -1,4 +1,4 @@
-"""A complete backup: the files of a RocksDB checkpoint, one after another, in the format of codec.py.
+"""A complete backup: the files of a RocksDB checkpoint, one after another, in the format of codec/format.py.
 
 Rows are never read or written one by one. So a backup is as fast as a file copy, and this code need not know which
 kinds of row exist.

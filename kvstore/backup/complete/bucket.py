@@ -1,8 +1,10 @@
 """Files in a folder, or in S3 or another object store. Everything here blocks, and raises BucketError.
 
-Every request has a deadline, which is computed from its size and from the speed of earlier requests. So a request that
+Every request has a timeout, which is computed from its size and from the speed of earlier requests. So a request that
 hangs is abandoned within seconds, while a request on a slow link gets the time it needs. A request that fails with a
 transient error is retried a few times.
+
+Data is streamed as *pieces*, which are byte strings of any size. A *chunk* is one request of a multipart upload.
 """
 
 import io
@@ -19,6 +21,7 @@ from typing import IO, Any, Final, Self, TypeVar, final
 
 from kvstore.backup.complete.codec import PIECE_BYTES, PieceFile
 from kvstore.backup.complete.drivers import BucketError, Driver, FolderDriver, Missing, Stored, TimedOut, Transient
+from kvstore.backup.complete.link import Link
 from kvstore.backup.complete.object_driver import CHUNKS_AT_ONCE, ObjectDriver
 from kvstore.common.locations import parse_location
 
@@ -26,57 +29,9 @@ T = TypeVar("T")
 
 ATTEMPTS: Final = 4
 RETRY_SECONDS: Final = 0.1  # the delay before the second attempt; it triples with each further attempt
-TIMEOUT_SECONDS: Final = (4.0, 64.0)  # the lower and upper limit of a small request's timeout
-# The window is the number of bytes that can be uploaded in WINDOW_SECONDS. These are its lower and upper limits. The
-# upper limit also bounds the memory that log shipping uses.
-WINDOW_BYTES: Final = (16 << 10, 16 << 20)
-WINDOW_SECONDS: Final = 2.0
 DOWNLOADS: Final = 8  # how many small files are downloaded in parallel
 CHUNK_BYTES_MIN: Final = 5 << 20  # the smallest chunk of a multipart upload that S3 accepts
 CHUNKS_MAX: Final = 5_000  # maximum number of chunks per upload; half of S3's limit
-
-
-@final
-class Link:
-    """The speed of an object store, estimated from past requests.
-
-    There is no lock, because an update that is lost between threads does no harm.
-
-    For example, an upload of 4 MiB takes one second, so the window becomes 8 MiB. With a timeout of 4 seconds, a
-    request of up to 4 MiB then gets 4 seconds, and a request of 16 MiB gets 16 seconds.
-    """
-
-    def __init__(self) -> None:
-        self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
-        self._timeout = min(TIMEOUT_SECONDS)  # for a small request, in seconds
-
-    def deadline(self, size: int) -> float:
-        """Return the seconds that a request may take to send `size` bytes: one timeout for each half window."""
-        return self._timeout * max(1.0, 2 * size / self.window)
-
-    def succeeded(self, size: int, seconds: float) -> None:
-        """Update the estimate. The duration of a large request sets the window, and that of a small one the timeout."""
-        if self._is_large(size):
-            seconds = max(seconds, WINDOW_SECONDS / 4)  # so that the window grows to at most four times `size`
-            self.window = int(_clamp(WINDOW_BYTES, size * WINDOW_SECONDS / seconds))
-        else:
-            self._timeout = _clamp(TIMEOUT_SECONDS, 4 * seconds)
-
-    def timed_out(self, size: int) -> None:
-        """Give later requests more time: shrink the window if this request was large, or else double the timeout."""
-        if self._is_large(size) and self.window > min(WINDOW_BYTES):
-            self.window = int(_clamp(WINDOW_BYTES, self.window / 4))
-        else:
-            self._timeout = _clamp(TIMEOUT_SECONDS, 2 * self._timeout)
-
-    def _is_large(self, size: int) -> bool:
-        """Whether the duration of such a request shows the link's bandwidth rather than its latency."""
-        return 2 * size >= self.window
-
-
-def _clamp(limits: tuple[float, float], value: float) -> float:
-    lowest, highest = limits
-    return min(max(value, lowest), highest)
 
 
 @final
@@ -90,7 +45,7 @@ class Bucket:
         except ValueError as error:
             raise BucketError(f"{location} {error}") from None
         self.location = str(root)
-        self.folder = root if isinstance(root, Path) else None  # None for an object store
+        self.folder = root if isinstance(root, Path) else None  # the local path; None for an object store
         self.link = Link()
         self._driver: Driver = FolderDriver(root, check) if isinstance(root, Path) else ObjectDriver(root)
         self._prefix = ""  # this folder's path below the driver's root; see `sub`
@@ -113,33 +68,32 @@ class Bucket:
         size: the approximate total size of `data`. It is needed only if the file may have gigabytes.
         """
         chunk_bytes = max(CHUNK_BYTES_MIN, size // CHUNKS_MAX)
-        if not isinstance(data, bytes):
-            data = _join_if_small(chunk_bytes, iter(data))
-        put = partial(self._driver.put, self._path(name), data, chunk_bytes)
-        if isinstance(data, bytes):
-            self._request(put, len(data))
-            return
+        content = data if isinstance(data, bytes) else _join_if_small(chunk_bytes, iter(data))
+        if isinstance(content, bytes):
+            self._request(partial(self._driver.put, self._path(name), content, chunk_bytes), len(content))
+        else:
+            self._put_stream(name, content, chunk_bytes)
 
-        # An iterator can be read only once, so this upload is not retried here.
+    def _put_stream(self, name: str, pieces: Iterator[bytes], chunk_bytes: int) -> None:
+        """Upload a file in chunks. This is not retried, because an iterator can be read only once."""
+        timeout = self.link.timeout_for(CHUNKS_AT_ONCE * chunk_bytes)
         try:
-            put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
+            self._driver.put(self._path(name), pieces, chunk_bytes, timeout)
         except TimedOut:
-            # Record a timeout of a large request, which extends the deadlines of later large requests. Recording it as
-            # a small request would not last, because the next small request that succeeds resets that timeout.
-            self.link.timed_out(max(chunk_bytes, self.link.window))
+            self.link.large_request_timed_out()
             raise
 
     def upload(self, name: str, source: Path) -> None:
         """Copy a local file into the bucket. Raises OSError as well as BucketError."""
-
-        def put() -> None:
-            with source.open("rb") as file:
-                self.put(name, iter(partial(file.read, PIECE_BYTES), b""), source.stat().st_size)
-
         try:
-            put()
-        except Transient:  # a retry may work, since the failure has extended the deadline or enabled checksums
-            put()
+            self._upload_once(name, source)
+        except Transient:  # `put` cannot retry a stream, but a file can be read again
+            self._upload_once(name, source)
+
+    def _upload_once(self, name: str, source: Path) -> None:
+        with source.open("rb") as file:
+            pieces = iter(partial(file.read, PIECE_BYTES), b"")
+            self.put(name, pieces, source.stat().st_size)
 
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
@@ -147,17 +101,17 @@ class Bucket:
         with closing(self._download_pieces(name)) as pieces:
             yield io.BufferedReader(PieceFile(pieces))
 
-    def subfolders(self, folder: str = "") -> list[str]:
+    def subfolders(self, subfolder: str = "") -> list[str]:
         """Return the sorted names of the folders directly in a subfolder."""
-        return sorted(self._request(partial(self._driver.folders, self._path(folder))))
+        return sorted(self._request(partial(self._driver.folders, self._path(subfolder))))
 
-    def list(self, folder: str = "", after: str = "") -> list[Stored]:
+    def list(self, subfolder: str = "", after: str = "") -> list[Stored]:
         """Return the complete files directly in a subfolder, sorted by name. A missing folder has no files.
 
         after: files whose names (without the folder) sort before this text are skipped, and cost nothing to list.
         """
-        files = self._request(partial(self._driver.files, self._path(folder), after))
-        prefix = f"{folder}/" if folder else ""
+        files = self._request(partial(self._driver.files, self._path(subfolder), after))
+        prefix = f"{subfolder}/" if subfolder else ""
         return sorted(Stored(prefix + name, size) for name, size in files)
 
     def delete(self, name: str) -> None:
@@ -174,7 +128,7 @@ class Bucket:
         while True:
             began = time.monotonic()
             try:
-                result = request(self.link.deadline(size))
+                result = request(self.link.timeout_for(size))
             except Transient as error:
                 failures += 1
                 self._back_off_or_raise(error, failures, size)
@@ -187,7 +141,7 @@ class Bucket:
         failures = 0
         while True:
             try:
-                for piece in self._driver.get(self._path(name), offset, self.link.deadline(size=0)):
+                for piece in self._driver.get(self._path(name), offset, self.link.timeout_for(size=0)):
                     offset += len(piece)
                     failures = 0
                     yield piece
@@ -221,14 +175,14 @@ def split_location(location: str) -> tuple[Bucket, str]:
     parsed = Bucket(location)
     if parsed.folder is None and parsed.location.count("/") == 2:  # such as s3://bucket
         raise BucketError(f"{location} is a bucket, not a file")
-    folder, name = os.path.split(parsed.location)
-    return Bucket(folder), name
+    parent, name = os.path.split(parsed.location)
+    return Bucket(parent), name
 
 
 def open_file(location: str) -> AbstractContextManager[IO[bytes]]:
     """Open the file at a path or URL for reading from start to end."""
-    folder, name = split_location(location)
-    return folder.open(name)
+    bucket, name = split_location(location)
+    return bucket.open(name)
 
 
 def download(url: str, file: Path) -> None:

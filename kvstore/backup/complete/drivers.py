@@ -1,7 +1,7 @@
 """The requests that a Bucket sends to a folder or an object store. Everything here blocks, and raises BucketError.
 
 A driver makes each request once and reports the cause of a failure. Deadlines and retries are left to bucket.py.
-The driver for folders is here, and that for object stores is in object_driver.py.
+The driver for folders is here, and that for object stores is in object_driver/.
 """
 
 import os

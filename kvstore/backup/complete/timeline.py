@@ -89,6 +89,11 @@ class PartHeader(NamedTuple):
     keys: int | None = None  # approximate number of keys in the cluster; not written by earlier releases
     has_heartbeats: bool = True  # whether the member writes heartbeats too, which earlier releases do not
 
+    def last_term(self) -> int:
+        """Return the term of the last entry. Raises ValueError if its fingerprint is invalid."""
+        term, _, _ = self.last.partition("/")
+        return int(term)
+
 
 class Heartbeat(NamedTuple):
     """Says that the cluster was running at `time`, and had acknowledged nothing after the log index `entry` by then.

@@ -5,23 +5,18 @@ subscription has yet to process. etcd's bucket `key` must not hold them, so they
 
 If one change of a key is kept, all later changes are kept too. Keeping a put without its later deletion would bring the
 deleted key back.
-
-A key's *depth* is the number of compacted revisions whose changes are kept. For example, the compact revision is 100,
-and two subscriptions have yet to read "orders/" from the revisions 91 and 98 on. They need the depths 10 and 3, so
-these keys get the depth 10. Keys that nobody needs have the depth 0.
 """
 
-from collections import deque
 from collections.abc import AsyncGenerator, Iterable
 from typing import Final, final
 
+from kvstore.backup.etcd.needed_history import Need, NeededHistory
 from kvstore.backup.etcd.revisions import RevisionSet
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import END_OF_REVISION, decode_offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.latest import hides
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import ReadView
@@ -35,10 +30,6 @@ from kvstore.state.topics.offsets import offset_of
 _CHUNK: Final = 256
 _QUEUES: Final = b"q"  # among the store's task rows, those with this prefix describe queues
 
-# A Horizon maps ranges of keys to numbers, which here are depths. `a.raised(b)` gives each key the larger depth.
-DepthByKey = Horizon
-NeededRange = tuple[bytes, bytes | None, int]  # a key range [low, high), and the first revision needed in that range
-
 
 @final
 class Messages:
@@ -48,59 +39,43 @@ class Messages:
         self._view = view
         self._budget = budget
         self._first_uncompacted = view.compact_revision + 1
-        self._depths = DepthByKey()  # set by `find`
-        self._revisions = RevisionSet()
+        self._needed = NeededHistory(self._first_uncompacted)
+        self._revisions = RevisionSet()  # the revisions that have messages
 
     async def find(self) -> None:
         """Find the revisions that have messages. Call this before the other methods."""
         if not self._view.compact_revision:
             return
-        self._depths = await self._find_depths()
+        await self._collect_needs()
 
-        for low, high, depth in self._depths.ranges():
-            if not depth:
-                continue
-            async for row, _ in self._rows(*schema.version_rows(low, high)):
+        for need in self._needed.disjoint_needs():
+            async for row, _ in self._rows(*schema.version_rows(need.low, need.high)):  # the index of changes by key
                 _, revision, _ = schema.split_version(row)
-                if self._first_uncompacted - depth <= revision < self._first_uncompacted:
+                if need.first_revision <= revision < self._first_uncompacted:
                     self._revisions.add(revision)
-
-    async def _find_depths(self) -> DepthByKey:
-        """Return for each key how many revisions before `_first_uncompacted` a topic or a subscription needs."""
-        depths = deque([self._depths_to_keep(TOPIC_KEYS, schema.after(TOPIC_KEYS), first_revision=0)])
-        for needs in (self._unread_ranges(), self._unfinished_messages()):
-            async for low, high, first_revision in needs:
-                if first_revision < self._first_uncompacted and not _is_in_topics(low, high):
-                    depths.append(self._depths_to_keep(low, high, first_revision))
-
-        while len(depths) > 1:  # merge in pairs, because merging one by one into the result takes quadratic time
-            depths.append(depths.popleft().raised(depths.popleft()))
-            await self._budget.pause_if_spent()
-        return depths[0]
 
     def intervals(self) -> Iterable[tuple[int, int]]:
         """Return intervals [low, high) of revisions that together contain all messages."""
-        # `find` scans the key index. If an earlier release deleted old index rows, the scan was incomplete, so return
-        # the whole range of revisions.
-        is_indexed = self._view.indexed_revision <= self._view.first_revision
-        return self._revisions.intervals() if is_indexed else [(0, self._first_uncompacted)]
+        index_begins_after_history = self._view.indexed_revision > self._view.first_revision
+        if index_begins_after_history:  # an earlier release has deleted index rows, so `find` may have missed messages
+            return [(0, self._first_uncompacted)]
+        return self._revisions.intervals()
 
-    def holds(self, key: bytes, revision: int) -> bool:
+    def includes(self, key: bytes, revision: int) -> bool:
         """Whether the change of `key` at `revision` is kept as a message."""
-        first_needed = self._first_uncompacted - self._depths.at(key)
+        first_needed = self._needed.first_needed(key)
         first_retained = self._view.pruned.at(key)
         return revision >= first_needed and revision >= first_retained
 
-    def _depths_to_keep(self, low: bytes, high: bytes | None, first_revision: int) -> DepthByKey:
-        """Return the depths that keep the changes of the keys [low, high) from `first_revision` on, and no others."""
-        depth = self._first_uncompacted - first_revision
-        if high is None:
-            return DepthByKey.of([(low, depth)])
-        if high <= low:
-            return DepthByKey()
-        return DepthByKey.of([(low, depth), (high, 0)])
+    async def _collect_needs(self) -> None:
+        self._needed.add(Need(TOPIC_KEYS, schema.after(TOPIC_KEYS), first_revision=0))
+        for needs in (self._unread_ranges(), self._unfinished_messages()):
+            async for need in needs:
+                if need.first_revision < self._first_uncompacted and not _is_in_topics(need.low, need.high):
+                    self._needed.add(need)
+        await self._needed.merge(self._budget)
 
-    async def _unread_ranges(self) -> AsyncGenerator[NeededRange, None]:
+    async def _unread_ranges(self) -> AsyncGenerator[Need, None]:
         """Yield what each subscription has yet to read."""
         subscriptions_with_range = set()
         async for _, value in self._task_rows(_QUEUES):
@@ -108,20 +83,21 @@ class Messages:
             if queue.HasField("source"):  # the queue belongs to a subscription
                 subscriptions_with_range.add(queue.source.name.encode())
                 low, high = range_bounds(queue.source.key, queue.source.range_end)
-                yield low, high, self._first_unread(queue.source)
+                yield Need(low, high, self._first_unread(queue.source))
 
         # Older clients do not store the key range of an ordered subscription, so assume that it reads all keys.
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
-            if hides(self._view.ended, value):  # the key was deleted with its lease, though its row is still there
+            is_lease_revoked = hides(self._view.ended, value)
+            if is_lease_revoked:  # the key is deleted, though its row is still there
                 continue
             kv = KeyValue.FromString(value)
             name = kv.key.removeprefix(SUBSCRIPTION_KEYS)
             offset = decode_offset(kv.value)
             if offset and name not in subscriptions_with_range:
                 revision, _ = offset
-                yield b"", None, revision
+                yield Need(low=b"", high=None, first_revision=revision)
 
-    async def _unfinished_messages(self) -> AsyncGenerator[NeededRange, None]:
+    async def _unfinished_messages(self) -> AsyncGenerator[Need, None]:
         """Yield the waiting and dead-lettered messages, which their subscription's offset has already passed."""
         for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
@@ -135,15 +111,14 @@ class Messages:
                 event = self._view.get(schema.event_row(revision, sub))
                 if event:
                     key = event_key(event)
-                    yield key, key + b"\0", revision
+                    yield Need(key, key + b"\0", revision)
 
     def _first_unread(self, subscription: Subscription) -> int:
         """Return the oldest revision that the subscription has not read completely."""
-        offsets = [offset_of(self._view, subscription)]
         # Deferred messages are still unread, although they lie before the subscription's offset.
-        offsets += [deferred_key.place for deferred_key in subscription.deferred]
+        deferred_offsets = [deferred_key.place for deferred_key in subscription.deferred]
         revisions = []
-        for offset in offsets:
+        for offset in [offset_of(self._view, subscription), *deferred_offsets]:
             is_complete = offset.sub == END_OF_REVISION
             revisions.append(offset.revision + 1 if is_complete else offset.revision)
         return min(revisions)

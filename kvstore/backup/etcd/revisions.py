@@ -93,7 +93,7 @@ class Survivors:
             await budget.pause_if_spent()
         self.revisions.add(self._compact_revision)  # for the deletions at exactly that revision
 
-    def holds(self, key: bytes, revision: int, sub: int, is_delete: bool) -> bool:
+    def includes(self, key: bytes, revision: int, sub: int, is_delete: bool) -> bool:
         """Whether this event survives the compaction. `sub` is its position within the revision, from 0."""
         if revision > self._compact_revision:
             return True

@@ -134,7 +134,7 @@ from kvstore.backup.etcd import load
 def die(*_, **__):
     os.kill(os.getpid(), signal.SIGKILL)
 
-owner, name = {"rows": (load._Loading, "_bind_leases"), "current": (StateFolders, "switch_to"),
+owner, name = {"rows": (load.keys, "bind_leases"), "current": (StateFolders, "switch_to"),
                "identity": (restore, "write_identity"), "rename": (Path, "rename")}[sys.argv[3]]
 setattr(owner, name, die)
 config = ServerConfig(name="a", data_dir=Path(sys.argv[2]), initial_cluster=(("a", ("http://a:1",)),))

@@ -49,7 +49,7 @@ async def test_revoked_subscription_offset_retains_no_messages_in_a_snapshot(mem
     with member.server.store.view() as view:
         messages = Messages(view, view.budget())
         await messages.find()
-        assert not messages.holds(b"any key", 3)
+        assert not messages.includes(b"any key", 3)
 
 
 async def test_a_topic_exists_although_its_first_keys_are_revoked(member):

@@ -15,6 +15,7 @@ from zstandard import ZstdCompressor
 
 from kvstore.backup.complete import archive, codec, timeline
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.codec.format import BLOCK_HEAD
 from kvstore.common.times import shown_ns
 from kvstore.server.recovery import parts
 from raft.types import Entry, EntryKind
@@ -87,7 +88,7 @@ def _file(flags: int, header: bytes, body: bytes) -> bytes:
     checksum = xxh3_64_intdigest(first_line)
     for block in (header, *chunks(body, 200), b""):
         checksum = xxh3_64_intdigest(block, checksum)
-        file += codec._BLOCK_HEAD.pack(len(block), checksum) + block
+        file += BLOCK_HEAD.pack(len(block), checksum) + block
     return bytes(file)
 
 

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.drivers import BucketError
 from kvstore.backup.complete.identity import PREFIX, Identity, initialize
-from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.backup.complete.lineage import Lineage, Position, may_have_run_since_restore
 from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_name
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
@@ -160,7 +160,7 @@ def test_only_a_newer_identity_replaces_the_known_one(folder: Path, tmp_path: Pa
 
 
 def test_new_member_accepts_the_log_of_an_earlier_release_but_no_empty_folder(folder: Path, tmp_path: Path) -> None:
-    (identity := Identity(folder, tmp_path)).expect()
+    (identity := Identity(folder, tmp_path)).note_in_use()
     with pytest.raises(BucketError, match="has vanished"):
         identity.check()
     (folder / "log" / new_name(1, 0)).mkdir(parents=True)
@@ -220,9 +220,9 @@ def test_second_try_of_a_restore_warns_that_its_revision_is_too_low(folder: Path
 
 def test_later_restores_of_a_copy_remember_when_it_left_its_original() -> None:
     copy = new_name(2, 100 * SECOND)
-    later = new_name(3, 300 * SECOND)
     lineage = Lineage().branch("original", Position(5, 1), Lineage()).branch(copy, Position(9, 2), Lineage())
-    ended = [Lineage.decode(lineage.encode()).saw_end_of("original", "", at * SECOND, later) for at in (0, 99, 200, -1)]
+    at_restore = Lineage.decode(lineage.encode()).heartbeat_at_restore("original", "", default=300 * SECOND)
+    ended = [not may_have_run_since_restore(at * SECOND, at_restore) for at in (0, 99, 200, -1)]
     assert ended == [True, True, False, False]
 
 

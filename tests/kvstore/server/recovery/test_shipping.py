@@ -271,6 +271,7 @@ def test_shipping_pauses_before_the_disk_is_full(tmp_path: Path, monkeypatch: py
         put_shipped(client, folder, "a")
         with monkeypatch.context() as patch:
             patch.setattr(pruning, "reserve_bytes", lambda *_: 1 << 60)
+            patch.setattr(pruning.shipped_log, "reserve_bytes", lambda *_: 1 << 60)
             client.put("b", "v")
             wait_for(lambda: metric(member, "failures_total") > 1, "shipping is refused")
             assert restore(tmp_path, folder).keys() == ["a"]
@@ -324,6 +325,7 @@ def test_no_log_parts_are_shipped_while_the_base_backup_does_not_fit_on_disk(
     folder = tmp_path / "backups"
     monkeypatch.setattr(Engine, "size_bytes", lambda _: 1 << 60)
     monkeypatch.setattr(pruning, "reserve_bytes", lambda *_: 0)
+    monkeypatch.setattr(pruning.shipped_log, "reserve_bytes", lambda *_: 0)
     with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
         wait_for(lambda: metric(member, "failures_total") > 0, "the base backup is refused")
         client.put("a", "v")
@@ -351,6 +353,7 @@ def test_erasure_removes_the_value_from_the_local_backup_folder(
         assert {Path(name).suffix for name in files_with(folder, secret)} == {".db", ".log"}
         with monkeypatch.context() as patch:
             patch.setattr(pruning, "reserve_bytes", lambda *_: 1 << 60)
+            patch.setattr(pruning.shipped_log, "reserve_bytes", lambda *_: 1 << 60)
             patch.setattr(erasure, "CATCH_UP_SECONDS", 0)
             client.erase_history("s")
             wait_for(lambda: "not enough disk space" in client.erasures().members[0].problem, "the cause is reported")

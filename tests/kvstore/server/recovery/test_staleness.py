@@ -117,7 +117,8 @@ def test_a_restored_member_without_the_key_does_not_ship_beside_an_encrypted_log
 
 
 def test_hanging_base_backup_upload_does_not_block_log_parts(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bucket, "TIMEOUT_SECONDS", (600, 600))
+    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 600)
+    monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MAX", 600)
     monkeypatch.setattr(writer, "RENEW_PARTS", 1)
     with Member(backup_url=URL) as member, SyncClient(member.address) as client:
         put_shipped(client, URL, "a")

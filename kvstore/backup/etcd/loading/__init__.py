@@ -1,0 +1,1 @@
+"""The steps with which ../load.py copies a snapshot file into a store."""
