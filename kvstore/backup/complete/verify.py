@@ -18,9 +18,11 @@ from kvstore.backup.complete.archive import Listed, OnProgress, job_files
 from kvstore.backup.complete.bucket import DOWNLOADS, Bucket
 from kvstore.backup.complete.catalog import Catalog, Summary
 from kvstore.backup.complete.corruption_marks import update_marks
-from kvstore.backup.complete.file_checker import FileChecker
+from kvstore.backup.complete.file_checker import FileChecker, Findings
 from kvstore.backup.complete.timeline import FOLDER, Base, Part, PartHeader, Span, spans
 from kvstore.common.times import shown_ns
+
+__all__ = ["Findings", "Verifier"]
 
 SHIPPING_SECONDS: Final = 10  # how long to wait for entries that a running cluster is about to ship
 _BATCH: Final = 256  # log parts to read per batch; after an error or Ctrl-C, only the current batch finishes
