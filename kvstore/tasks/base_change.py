@@ -23,7 +23,7 @@ from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.keys_pb2 import IncrementRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.connections import Connected
+from kvstore.tasks.connections import AppInterface
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
 from kvstore.tasks.merging import (
     Write,
@@ -56,7 +56,7 @@ class Change:
     If the merged write would not have the effect of separate calls, the later call raises `InvalidOption`.
     """
 
-    def __init__(self, app: Connected | None = None, limits: Limits = NO_LIMITS) -> None:
+    def __init__(self, app: AppInterface | None = None, limits: Limits = NO_LIMITS) -> None:
         self.compares: list[Compare] = []
         self.operations: list[ops.AnyRequest] = []
         self.tasks: list[Task] = []

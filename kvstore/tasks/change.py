@@ -17,6 +17,7 @@ from functools import cached_property
 from typing import Any, Final, TypeVar
 
 from kvstore.client import Client
+from kvstore.client.calls.idempotency import Limits
 from kvstore.client.errors import ClientError
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import TxnResult
@@ -25,7 +26,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.base_change import Change as Change  # noqa: PLC0414 -- programs import it from here
-from kvstore.tasks.connections import Connected, is_outage
+from kvstore.tasks.connections import AppInterface, is_outage
 from kvstore.tasks.errors import FailedTask
 
 T = TypeVar("T")
@@ -88,7 +89,7 @@ class Attempt(Change):
         results: Sequence[Any] = (),
         token: int = 0,
         *,
-        app: Connected | None = None,
+        app: AppInterface | None = None,
         on_outage: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(app)
@@ -139,6 +140,36 @@ class Attempt(Change):
                 await asyncio.sleep(RETRY_SECONDS)
         finally:
             timer.cancel()
+
+
+def assigned_attempt(
+    app: AppInterface,
+    task: Task,
+    *,
+    name: str,
+    number: int,
+    token: int,
+    limits: Limits,
+    on_progress: Callable[[str], None],
+    on_outage: Callable[[], None],
+    check_stopping: Callable[[], bool],
+    run_cache: Any,
+    journal: TaskJournalResponse | None = None,
+    on_journal_append: Callable[[], object] = do_nothing,
+    time_limit: TimeLimit | None = None,
+) -> Attempt:
+    """Return an attempt with all that a worker provides, which the public constructor does not take."""
+    attempt = Attempt(task.id, number, on_progress, token=token, app=app, on_outage=on_outage)
+    attempt.name = name
+    attempt.failure = FailedTask.of(task)
+    attempt._task = task
+    attempt._limits = limits
+    attempt._is_stopping = check_stopping
+    attempt._run_cache = run_cache
+    attempt._journal = journal
+    attempt._on_append = on_journal_append
+    attempt._time_limit = time_limit
+    return attempt
 
 
 running: ContextVar[Attempt] = ContextVar("kvstore task")

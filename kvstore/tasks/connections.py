@@ -5,14 +5,17 @@ import os
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final, Protocol, cast, final
+from typing import Any, Final, Protocol, TypeAlias, cast, final
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, Unavailable
 from kvstore.client.logs import warn
 from kvstore.errors import Code
 
+# `InlineRun`, which tests a workflow without a cluster, sets this while the workflow's code runs.
 in_inline_run: Final = ContextVar("kvstore inline run", default=False)
+
+_ProcessAndLoop: TypeAlias = tuple[int, asyncio.AbstractEventLoop]  # a process id, and an event loop of that process
 
 
 def is_outage(error: ClientError) -> bool:
@@ -20,13 +23,20 @@ def is_outage(error: ClientError) -> bool:
     return isinstance(error, Unavailable) or error.code is Code.RESOURCE_EXHAUSTED
 
 
-class Connected(Protocol):
+class AppInterface(Protocol):
     """The interface of `App` that the classes `Handle` and `Attempt` use."""
 
     @property
     def client(self) -> Client: ...
 
     def decode_result(self, name: str, data: bytes) -> Any: ...
+
+
+class _WorkflowLoop(Protocol):
+    """The event loop of a workflow run. It has no sockets, so it borrows the client of the worker's loop."""
+
+    def borrow(self, make: Callable[[], Client]) -> Client:
+        """Call `make` with the worker's loop as the running loop, and return a proxy for the client."""
 
 
 @final
@@ -36,7 +46,7 @@ class _LoopClient(Client):
     def __init__(self, endpoints: str | Sequence[str], options: Mapping[str, Any]) -> None:
         super().__init__(endpoints, **options)
         self.configured_endpoints = endpoints
-        self.blocks = 0  # the number of `async with` blocks that use the client
+        self.open_blocks = 0  # the number of `async with` blocks that use the client
         # An event loop has no shutdown hooks, but it closes its asynchronous generators at shutdown. So start a
         # generator whose cleanup closes this client.
         self._closer = self._close_at_shutdown()
@@ -54,11 +64,13 @@ class _LoopClient(Client):
 
 @final
 class Connections:
+    """Creates a client for each process and event loop on first use. `options` are passed to `Client`."""
+
     def __init__(self, endpoints: Callable[[], str | Sequence[str]], options: Mapping[str, Any]) -> None:
         self._endpoints = endpoints
         self._options = options
         # A forked child keeps its parent's clients, because closing their sockets would disturb the parent.
-        self._clients: dict[tuple[int, asyncio.AbstractEventLoop], _LoopClient] = {}
+        self._clients: dict[_ProcessAndLoop, _LoopClient] = {}
 
     def separate(self) -> "Connections":
         """Return an independent set of connections to the same cluster."""
@@ -72,28 +84,28 @@ class Connections:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             return Client(self._endpoints(), **self._options)
-        borrow = getattr(loop, "borrow", None)
-        if borrow is not None:
-            # A workflow run's event loop has no sockets, so it uses the client of the worker's loop through a proxy.
-            return cast(Client, borrow(self._loop_client))
-        return self._loop_client(loop)
+        if hasattr(loop, "borrow"):
+            return cast(_WorkflowLoop, loop).borrow(lambda: self._client_of(asyncio.get_running_loop()))
+        return self._client_of(loop)
 
     def enter(self) -> None:
         """Count an `async with` block that uses the running loop's client."""
-        self._loop_client().blocks += 1
+        self._client_of(asyncio.get_running_loop()).open_blocks += 1
 
     async def leave(self) -> None:
         """Close the running loop's client, unless another `async with` block still uses it."""
-        client = self._clients.get(_key())
-        if client is not None:
-            client.blocks -= 1
-            if client.blocks <= 0:
-                del self._clients[_key()]
-                await client.close()
+        key: _ProcessAndLoop = (os.getpid(), asyncio.get_running_loop())
+        client = self._clients.get(key)
+        if client is None:
+            return
+        client.open_blocks -= 1
+        if client.open_blocks <= 0:
+            del self._clients[key]
+            await client.close()
 
-    def _loop_client(self, running: asyncio.AbstractEventLoop | None = None) -> _LoopClient:
-        """Return the running loop's client. Create one on first use, and whenever the endpoints have changed."""
-        key = (os.getpid(), running or asyncio.get_running_loop())
+    def _client_of(self, loop: asyncio.AbstractEventLoop) -> _LoopClient:
+        """Return the loop's client. Create one on first use, and whenever the endpoints have changed."""
+        key: _ProcessAndLoop = (os.getpid(), loop)
         endpoints = self._endpoints()
         client = self._clients.get(key)
         if client is None or client.configured_endpoints != endpoints:
@@ -106,7 +118,3 @@ class Connections:
         for pid, loop in self._clients.copy():  # other threads may change the dictionary
             if pid == os.getpid() and loop.is_closed():
                 self._clients.pop((pid, loop), None)
-
-
-def _key() -> tuple[int, asyncio.AbstractEventLoop]:
-    return os.getpid(), asyncio.get_running_loop()

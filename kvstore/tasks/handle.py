@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, Generic, TypeVar, cast, final
+from typing import Any, Final, Generic, Literal, TypeVar, cast, final
 
 from kvstore.client import Client, txn
 from kvstore.client.durations import Duration, duration_ms
@@ -12,7 +12,7 @@ from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger, warn
 from kvstore.client.tasks import Deleted, JournalEntry, TaskInfo
 from kvstore.common import codec
-from kvstore.tasks.connections import Connected, is_outage
+from kvstore.tasks.connections import AppInterface, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
 R = TypeVar("R")
@@ -21,22 +21,25 @@ log = Logger(__name__)
 
 POLL_SECONDS: Final = 30.0  # the timeout of each request for a result
 RETRY_SECONDS: Final = 0.5
+_FINISHED_STATES: Final = ("done", "failed", "cancelled")
 
 
 @final
 class Handle(Generic[R]):
     """A reference to a submitted task. A handle that an `App` returned works on any event loop."""
 
-    def __init__(self, client: Client | Connected, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
-        self._source = client
+    def __init__(self, client: Client | AppInterface, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
+        self._client_or_app = client
         self._decode = decode
-        self._is_exact: bool | None = None  # True if the id comes from the cluster, and so needs no look-up
+        # The `exact` option of the client's calls. `App.submit` sets it to True, since its id comes from the cluster.
+        # None is for an id from the program, which the cluster may also look for in the user's other queues.
+        self._is_exact: Literal[True] | None = None
         self.id = id_
         self.duplicate = False  # True if nothing was submitted because the id or unique key was already taken
 
     @property
     def _client(self) -> Client:
-        return self._source if isinstance(self._source, Client) else self._source.client
+        return self._client_or_app if isinstance(self._client_or_app, Client) else self._client_or_app.client
 
     async def result(self, timeout: Duration | None = None) -> R:
         """Wait up to `timeout` seconds for the task to finish, and return its result. It keeps waiting in an outage.
@@ -46,48 +49,59 @@ class Handle(Generic[R]):
         """
         seconds = _timeout_seconds(timeout)
         try:
-            async with asyncio.timeout(seconds or None):  # a timeout of 0 still lets one request finish
-                info = await self._finished(wait=seconds != 0)
+            if seconds == 0:
+                info = await self._check_once()
+            else:
+                async with asyncio.timeout(seconds):
+                    info = await self._wait_until_finished()
         except TimeoutError:
             raise TimeoutError(f"the task {self.id} was not seen to finish within {seconds:g} s") from None
         except NotFound as error:
             raise NotFound(f"{error.message}: {self.id}; a finished task is deleted after its `keep` time") from None
+
         if info.state == "failed":
             raise TaskFailed(info.error)
         if info.state == "cancelled":
             raise TaskCancelled(self.id)
         return cast(R, self._decoded(info))
 
-    async def _finished(self, *, wait: bool) -> TaskInfo:
-        """Return the task once it has finished. Without `wait`, raise TimeoutError unless one request shows that."""
-        timeout = POLL_SECONDS if wait else None
+    async def _check_once(self) -> TaskInfo:
+        """Return the finished task. Raise TimeoutError if it is unfinished, or if the cluster is unreachable."""
+        try:
+            info = await self._client.tasks.get(self.id, wait=False, exact=self._is_exact, timeout=None)
+        except ClientError as error:
+            if is_outage(error):
+                raise TimeoutError from None
+            raise
+        if info.state not in _FINISHED_STATES:
+            raise TimeoutError
+        return info
+
+    async def _wait_until_finished(self) -> TaskInfo:
+        """Poll until the task has finished, and log each outage once."""
         is_reachable = True
         while True:
             try:
-                info = await self._client.tasks.get(self.id, wait=wait, exact=self._is_exact, timeout=timeout)
+                info = await self._client.tasks.get(self.id, wait=True, exact=self._is_exact, timeout=POLL_SECONDS)
             except ClientError as error:
                 if not is_outage(error):
                     raise
-                if not wait:
-                    raise TimeoutError from None
                 if is_reachable:
                     log.warning("cluster is unreachable; still waiting", task=self.id, reason=error.message)
                 is_reachable = False
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
 
-            if info.state in ("done", "failed", "cancelled"):
+            if info.state in _FINISHED_STATES:
                 return info
-            if not wait:
-                raise TimeoutError
             is_reachable = True
 
     def _decoded(self, info: TaskInfo) -> Any:
         if self._decode is not None:
             return self._decode(info.result)
-        if isinstance(self._source, Client):
+        if isinstance(self._client_or_app, Client):
             return json.loads(info.result or b"null")
-        return self._source.decode_result(info.name, info.result)
+        return self._client_or_app.decode_result(info.name, info.result)
 
     async def info(self) -> TaskInfo:
         """Return the task's current state."""
@@ -135,7 +149,7 @@ class Handle(Generic[R]):
 
     async def delete(self) -> Deleted:
         """Delete the task, which must have finished, and its descendants. See `TaskCalls.delete`."""
-        return await self._client.tasks.delete(self.id, exact=bool(self._is_exact))
+        return await self._client.tasks.delete(self.id, exact=self._is_exact is True)
 
 
 def _timeout_seconds(timeout: Duration | None) -> float | None:

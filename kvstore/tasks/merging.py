@@ -1,7 +1,14 @@
 """The rules by which a `Change` merges several writes of one key, which a transaction may write only once.
 
-A later write normally takes the position of the earlier one. `between` are the operations on the same key that were
-added between the two writes.
+The later write replaces the earlier one. Its position depends on the operations on the same key `between` the two:
+
+    between          the program's calls                        the transaction
+    nothing          put(a, 1), put(b, 1), put(a, 2)            put(a, 2), put(b, 1)
+    range deletes    delete(a), delete(a to z), delete(a)       delete(a to z), delete(a)
+    expires          put(a, 1), expire(a, 5), put(a, 2, ttl=9)  put(a, 2, ttl=9), expire(a, 9)
+    anything else    InvalidOption
+
+`merged_position` applies these rules. Two increments are first added up by `sum_increments`.
 """
 
 from collections.abc import Sequence
@@ -59,11 +66,41 @@ def position_of(operations: Sequence[ops.AnyRequest], write: Write) -> int | Non
 def merged_position(operations: Sequence[ops.AnyRequest], position: int, earlier: Write, later: Write) -> int:
     """Return where the later write goes when it replaces the earlier one at `position`, or raise InvalidOption."""
     between = [operation for operation in operations[position + 1 :] if uses_key(operation, later.key)]
-    check_replaceable(earlier, later)
-    if must_follow(later, between):
+    _check_replaceable(earlier, later)
+    if not between:
+        return position
+    if _can_go_last(later, between):
         return len(operations) - 1
-    check_movable(earlier, between, later)
-    return position
+    if _can_move_ahead(earlier, between, later):
+        return position
+    raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
+
+
+def _check_replaceable(earlier: Write, later: Write) -> None:
+    """Raise InvalidOption if the earlier write requires something of the stored key that the later one does not."""
+    loses_condition = False
+    if isinstance(earlier, IncrementRequest):  # an increment, even without bounds, requires a numeric value
+        loses_condition = not isinstance(later, IncrementRequest)
+    elif isinstance(earlier, AnyPut):  # these options require that the key exists
+        loses_condition = earlier.ignore_value or earlier.ignore_lease
+    if loses_condition:
+        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
+
+
+def _can_go_last(later: Write, between: Sequence[ops.AnyRequest]) -> bool:
+    """Return whether the earlier write can simply be dropped, because range deletes would erase it anyway."""
+    if isinstance(later, IncrementRequest):  # it includes the earlier increment, which must not outlive the deletes
+        return False
+    return all(isinstance(operation, DeleteRangeRequest) for operation in between)
+
+
+def _can_move_ahead(earlier: Write, between: Sequence[ops.AnyRequest], later: Write) -> bool:
+    """Return whether the operations in between cannot tell the later write from the earlier one.
+
+    That holds only for an `expire`, which depends on whether the key exists, but not on its value.
+    """
+    keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
+    return keeps_existence and all(isinstance(operation, ExpireRequest) for operation in between)
 
 
 def inherit_prev_kv(earlier: Write, later: Write) -> None:
@@ -89,46 +126,18 @@ def override_expires(operations: Sequence[ops.AnyRequest], put: AnyPut, ttl: Dur
             operation.CopyFrom(ops.expire(put.key, ttl))
 
 
-def must_follow(write: Write, between: Sequence[ops.AnyRequest]) -> bool:
-    """Return whether a repeated write goes to the end, because only range deletes have used its key meanwhile."""
-    if not between or isinstance(write, IncrementRequest):
-        return False
-    return all(isinstance(operation, DeleteRangeRequest) for operation in between)
-
-
-def check_replaceable(earlier: Write, later: Write) -> None:
-    """Raise InvalidOption if the earlier write requires something of the stored key that the later one does not."""
-    loses_condition = False
-    if isinstance(earlier, IncrementRequest):  # an increment, even without bounds, requires a numeric value
-        loses_condition = not isinstance(later, IncrementRequest)
-    elif isinstance(earlier, AnyPut):  # these options require that the key exists
-        loses_condition = earlier.ignore_value or earlier.ignore_lease
-    if loses_condition:
-        raise InvalidOption(f"the earlier write of {later.key!r:.200} has a condition that would be lost")
-
-
-def check_movable(earlier: Write, between: Sequence[ops.AnyRequest], later: Write) -> None:
-    """Raise InvalidOption unless the later write may move before the operations on its key between the two writes.
-
-    That is safe only if they are all `expire` operations, and both writes are deletes or neither is.
-    """
-    if not between:
-        return
-    keeps_existence = isinstance(earlier, DeleteRangeRequest) == isinstance(later, DeleteRangeRequest)
-    are_all_expires = all(isinstance(operation, ExpireRequest) for operation in between)
-    if not (keeps_existence and are_all_expires):
-        raise InvalidOption(f"cannot write {later.key!r:.200} again, because another operation uses its earlier write")
-
-
 def check_outside(delete: DeleteRangeRequest, write: Write) -> None:
     """Refuse a write inside a deleted range. As in etcd, a range with an open end is exempt."""
+    if delete.range_end == _OPEN_END and write.key:  # an empty key is never exempt
+        return
     if isinstance(write, AnyPut | IncrementRequest) and delete.key <= write.key < delete.range_end:
         raise InvalidOption(f"a transaction cannot write {write.key!r:.200} and delete a range that contains it")
 
 
 def sum_increments(first: IncrementRequest, second: IncrementRequest) -> IncrementRequest:
-    """Merge two increments. The bounds are narrowed, so that they also hold for the value between the increments.
+    """Merge two increments that were made with the same options, so that each has a bound only if the other has.
 
+    The bounds are narrowed, so that they also hold for the value between the increments.
     For example, -5 and then +3, each with the minimum 0, become -2 with the minimum 3.
     """
     minimum = None

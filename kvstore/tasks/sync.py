@@ -22,6 +22,9 @@ from kvstore.tasks.function import BY_KEYWORD, TaskFunction
 P = ParamSpec("P")
 R = TypeVar("R")
 
+# Both classes wrap an asynchronous object, their target, which runs on an event loop in a background thread. They
+# inherit `_reach()`, which returns that thread and the target. `thread.run(coroutine)` blocks until it has a result.
+
 
 @final
 class SyncHandle(Blocking[Handle[R]], Generic[R]):
@@ -62,12 +65,8 @@ class SyncApp(Blocking[App], FixedSettings):
     _settings_advice = "a SyncApp uses the settings of its App"
 
     def __init__(self, app: App) -> None:
-        def make() -> App:
-            own_app = copy(app)
-            own_app._connections = app._connections.separate()
-            return own_app
-
-        super().__init__(make(), make)  # a forked process calls `make` again
+        # A forked process calls `make` to get a target of its own.
+        super().__init__(target=_with_own_connections(app), make=lambda: _with_own_connections(app))
 
     def __enter__(self) -> Self:
         return self
@@ -76,10 +75,12 @@ class SyncApp(Blocking[App], FixedSettings):
         thread, app = self._reach()
         thread.clean_up(app.__aexit__(None, None, None))
 
+    # `function` and `tasks` are required. They are positional-only, so that a task may have parameters of these names.
+    # If the caller passes them by keyword instead, the default BY_KEYWORD makes the app take them out of `kwargs`.
     def submit(self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> SyncHandle[R]:
         """Submit a task that calls the function with these arguments. The task is durable when this returns."""
         thread, app = self._reach()
-        return self._handle(thread.run(app.submit(function, *args, **kwargs)))
+        return _to_sync_handle(thread.run(app.submit(function, *args, **kwargs)))
 
     def submit_group(
         self,
@@ -93,7 +94,7 @@ class SyncApp(Blocking[App], FixedSettings):
         thread, app = self._reach()
         if tasks is not BY_KEYWORD:
             tasks = list(tasks)  # a generator may query a database, so it runs in the caller's thread
-        return self._handle(thread.run(app.submit_group(tasks, function, *args, **kwargs)))
+        return _to_sync_handle(thread.run(app.submit_group(tasks, function, *args, **kwargs)))
 
     schedule = blocking(App.schedule)
     sync_schedules = blocking(App.sync_schedules)
@@ -101,7 +102,7 @@ class SyncApp(Blocking[App], FixedSettings):
     def handle(self, id_: str) -> SyncHandle[Any]:
         """Return a handle for the task with this id."""
         _thread, app = self._reach()
-        return self._handle(app.handle(id_))
+        return _to_sync_handle(app.handle(id_))
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
@@ -119,5 +120,13 @@ class SyncApp(Blocking[App], FixedSettings):
         yield change  # if the block raises, nothing is sent
         thread.run(block.__aexit__(None, None, None))
 
-    def _handle(self, handle: Handle[R]) -> SyncHandle[R]:
-        return SyncHandle(handle, lambda: handle)  # a forked process can go on with the same handle
+
+def _with_own_connections(app: App) -> App:
+    """Return a copy of the app whose connections can be closed without disturbing the app's other users."""
+    own_app = copy(app)
+    own_app._connections = app._connections.separate()
+    return own_app
+
+
+def _to_sync_handle(handle: Handle[R]) -> SyncHandle[R]:
+    return SyncHandle(target=handle, make=lambda: handle)  # a forked process can go on with the same handle

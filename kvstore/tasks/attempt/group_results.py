@@ -16,7 +16,7 @@ from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.connections import Connected
+from kvstore.tasks.connections import AppInterface
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
 RESULTS_MAX: Final = 1000  # maximum number of tasks to list in one request
@@ -80,7 +80,7 @@ async def group_results(tasks: TaskCalls, final_task: Task) -> list[GroupResult]
     return collector.ordered_results()
 
 
-def decode_results(app: Connected, results: Sequence[GroupResult]) -> list[Any]:
+def decode_results(app: AppInterface, results: Sequence[GroupResult]) -> list[Any]:
     """Decode the results for `current().results`. An error stays in the place of its task's result."""
     return [
         app.decode_result(result.task_name, result.data) if isinstance(result, EncodedResult) else result

@@ -63,6 +63,16 @@ class Failure:
         )
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether the worker has stopped the attempt at the cluster's request."""
+        return self.error == STOPPED.error
+
+    @property
+    def is_conflict(self) -> bool:
+        """Whether the attempt has lost a race with another write, and runs again without using up a retry."""
+        return self.is_released and self.error == CONDITION_FALSE
+
+    @property
     def summary(self) -> str:
         """The last line of the error, which names the exception if the error is a traceback."""
         _, _, last_line = self.error.rstrip().rpartition("\n")

@@ -20,8 +20,18 @@ from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes import guard
 from kvstore.tasks.processes.child_output import ChildOutput
-from kvstore.tasks.processes.loading import Load
-from kvstore.tasks.processes.messages import LENGTH, Finished, Outage, Run, Setup, Stopping, encode, unpack_outcome
+from kvstore.tasks.processes.loading import LoadRequest
+from kvstore.tasks.processes.messages import (
+    LENGTH,
+    Finished,
+    Loaded,
+    Outage,
+    Run,
+    Setup,
+    Stopping,
+    encode,
+    unpack_outcome,
+)
 
 LOAD_SECONDS: Final = 600.0  # the time that a child has to import the app and run the process hooks
 EXIT_SECONDS: Final = 5.0  # the time that an idle child has to finish its hooks and exit
@@ -58,9 +68,9 @@ class Child:
         """Have the child import the function, which also proves that the child is alive. Return a failure, or None."""
         try:
             async with asyncio.timeout(LOAD_SECONDS):
-                await self._send(Load.of(function))
-                failure: Failure | None = await self._receive()
-                return failure
+                await self._send(LoadRequest.of(function))
+                response: Loaded | Failure = await self._receive()
+                return response if isinstance(response, Failure) else None
         except TimeoutError:
             return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s", kind="crashed")
         except (EOFError, ConnectionError):

@@ -1,4 +1,11 @@
-"""The main loop of a child process, which runs the attempts that its worker sends (see messages.py)."""
+"""The main loop of a child process, which runs the attempts that its worker sends.
+
+the worker sends        the child responds
+Setup, once             nothing
+LoadRequest             Loaded, or a Failure if it cannot import the function
+Run, after Loaded       any number of progress texts and Outages, and then Finished
+Stopping, during a run  nothing; a workflow sees the unread message, and suspends its run
+"""
 
 import asyncio
 import inspect
@@ -24,15 +31,15 @@ from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.attempt.signals import on_stop_signals
 from kvstore.tasks.attempt.time_limit import TimeLimit
-from kvstore.tasks.change import Attempt
-from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.change import Attempt, assigned_attempt
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import around
 from kvstore.tasks.processes.guard import TIME_LIMIT_SIGNAL
-from kvstore.tasks.processes.loading import Load, Loader
+from kvstore.tasks.processes.loading import Loader, LoadRequest
 from kvstore.tasks.processes.messages import (
     LENGTH,
     Finished,
+    Loaded,
     Outage,
     Run,
     Setup,
@@ -53,6 +60,8 @@ def serve(descriptor: int) -> None:
 
 @final
 class _Server:
+    """The child's end of the socket. The app is imported at the first request, to which an error can be reported."""
+
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._reader = connection.makefile("rb")
@@ -62,32 +71,36 @@ class _Server:
         self._loader: Loader | None = None
         self._app: App | None = None
         self._functions: dict[str, TaskFunction[..., Any]] = {}
-        self._stack = ExitStack()  # the process hooks, which stay entered until the child exits
+        self._process_hooks = ExitStack()  # they stay entered until the child exits
         self._run_cache = RunCache()
-        self._loop = asyncio.Runner()  # one event loop for all attempts, so that their connections stay usable
+        self._asyncio_runner = asyncio.Runner()  # all attempts share its loop, so that connections stay usable
 
     def serve(self) -> None:
-        with self._stack:
+        with self._process_hooks:
             try:
                 while True:
                     message = self._receive()
                     if not isinstance(message, Stopping):  # a `Stopping` may arrive just after its run has ended
                         self._serve_one(message)
             except EOFError:
-                self._loop.run(self._run_cache.close())
-                self._loop.close()
+                self._asyncio_runner.run(self._run_cache.close())
+                self._asyncio_runner.close()
 
-    def _serve_one(self, load: Load) -> None:
+    def _serve_one(self, request: LoadRequest) -> None:
         try:
-            app, function = self._load(load)
+            function = self._load_function(request)
+            if self._app is None:
+                self._app = function.app or App()
+                self._enter_app(self._app)
         except BaseException as error:
             self._send(pack_outcome(Failure.of(error)))
             return
-        self._send(None)  # the function is loaded
+        self._send(Loaded())
 
         run: Run = self._receive()
-        attempt = self._new_attempt(app, load.name, run)
-        call = Call(app, function, attempt, attempt._task.payload, run.results)
+        task = Task.FromString(run.task)
+        attempt = self._new_attempt(self._app, request.name, task, run)
+        call = Call(self._app, function, attempt, task.payload, run.results)
         outcome = self._run(call, run.trace_context)
 
         for stream in (sys.stdout, sys.stderr):
@@ -97,58 +110,48 @@ class _Server:
             os._exit(1 if isinstance(outcome, Failure) else 0)
         self._send(Finished(pack_outcome(outcome), _resident_bytes()))
 
-    def _new_attempt(self, app: App, name: str, run: Run) -> Attempt:
-        task = Task.FromString(run.task)
-        attempt = Attempt(
-            task.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
+    def _new_attempt(self, app: App, name: str, task: Task, run: Run) -> Attempt:
+        time_limit = TimeLimit() if task.run_timeout_ms else None
+        attempt = assigned_attempt(
+            app,
+            task,
+            name=name,
+            number=run.number,
+            token=run.token,
+            limits=run.limits,
+            on_progress=self._send,
+            on_outage=lambda: self._send(Outage()),
+            check_stopping=self._has_message,  # during a run, the worker sends nothing but `Stopping`
+            run_cache=self._run_cache,
+            time_limit=time_limit,
         )
-        attempt.name = name
-        attempt.failure = FailedTask.of(task)
-        attempt._limits = run.limits
-        attempt._task = task
-        attempt._is_stopping = self._has_message  # during a run, the worker sends nothing but `Stopping`
-        attempt._run_cache = self._run_cache
-        if task.run_timeout_ms:
-            _interrupt_on_signal(attempt)
+        if time_limit is not None:
+            _interrupt_on_signal(attempt, time_limit)
         return attempt
 
     def _run(self, call: Call, trace_context: dict[str, str]) -> Outcome:
         context = copy_context()
         context.run(tracing.adopt, trace_context)
         if inspect.iscoroutinefunction(call.function.function):
-            return self._loop.run(call.run_async(), context=context)
+            return self._asyncio_runner.run(call.run_async(), context=context)
         return context.run(call.run)
 
-    def _load(self, load: Load) -> tuple[App, TaskFunction[..., Any]]:
-        """Import a function. The first call also prepares the process, and enters the app's process hooks."""
+    def _load_function(self, request: LoadRequest) -> TaskFunction[..., Any]:
         if self._loader is None:
-            self._prepare()
-            self._loader = Loader(
-                pickle.loads(self._setup.entry_point),
-                self._setup.hook_modules,
-                is_worker_isolated=self._setup.is_worker_isolated,
-            )
-        if load.name not in self._functions:
-            self._functions[load.name] = self._loader.find(load)
-        function = self._functions[load.name]
-        if self._app is None:
-            self._app = function.app or App()
-            self._app.endpoints = self._setup.endpoints
-            if len(self._app.hooks.modules) < len(self._setup.hook_modules):
-                Logger(__name__).warning("isolated tasks run without the hooks that are not registered on import")
-            self._stack.enter_context(around(self._app.hooks.process))
-        return self._app, function
+            _prepare_process(self._setup)
+            self._loader = _new_loader(self._setup)
+        if request.name not in self._functions:
+            self._functions[request.name] = self._loader.find(request)
+        return self._functions[request.name]
 
-    def _prepare(self) -> None:
-        """Run the initializer, and reproduce the worker's main module as `multiprocessing` would."""
-        label_records()
-        if initializer := pickle.loads(self._setup.initializer):
-            initializer()
-        process: Any = multiprocessing.current_process()
-        # If the main module starts a worker on import, this flag makes it fail instead of spawning recursively.
-        process._inheriting = True
-        multiprocessing.spawn.prepare(self._setup.preparation)
-        del process._inheriting
+    def _enter_app(self, app: App) -> None:
+        """Point the app at the worker's cluster, and enter its process hooks."""
+        app.endpoints = self._setup.endpoints
+        # The child has only the hooks that importing registers. The worker may have added others at run time.
+        lacks_worker_hooks = len(app.hooks.modules) < len(self._setup.hook_modules)
+        if lacks_worker_hooks:
+            Logger(__name__).warning("isolated tasks run without the hooks that are not registered on import")
+        self._process_hooks.enter_context(around(app.hooks.process))
 
     def _has_message(self) -> bool:
         with suppress(BlockingIOError):
@@ -168,8 +171,24 @@ class _Server:
             self._connection.sendall(encode(message))
 
 
-def _interrupt_on_signal(attempt: Attempt) -> None:
-    limit = attempt._time_limit = TimeLimit()
+def _prepare_process(setup: Setup) -> None:
+    """Run the initializer, and reproduce the worker's main module as `multiprocessing` would."""
+    label_records()
+    if initializer := pickle.loads(setup.initializer):
+        initializer()
+    process: Any = multiprocessing.current_process()
+    # If the main module starts a worker on import, this flag makes it fail instead of spawning recursively.
+    process._inheriting = True
+    multiprocessing.spawn.prepare(setup.preparation)
+    del process._inheriting
+
+
+def _new_loader(setup: Setup) -> Loader:
+    return Loader(pickle.loads(setup.entry_point), setup.hook_modules, is_worker_isolated=setup.is_worker_isolated)
+
+
+def _interrupt_on_signal(attempt: Attempt, limit: TimeLimit) -> None:
+    """Interrupt the function when the worker signals that its `run_timeout` is over."""
 
     def expire(*_: object) -> None:
         attempt.is_cancelled = True

@@ -4,6 +4,7 @@ import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
+from types import ModuleType
 from typing import Any, final
 
 from kvstore.tasks.app import App
@@ -17,24 +18,24 @@ def import_app(module: str, variable: str) -> App:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class LoadRequest:
     """Asks a child to load a task function."""
 
-    name: str
+    name: str  # the name under which the task is registered
     module: str
-    qualified_name: str
+    qualified_name: str | None  # such as "Reports.send"; None if the function has no name in its module
 
     @staticmethod
-    def of(function: TaskFunction[..., Any]) -> "Load":
+    def of(function: TaskFunction[..., Any]) -> "LoadRequest":
         inner = function.function
         module = inner.__module__
-        qualified_name = getattr(inner, "__qualname__", function.name)
+        qualified_name: str | None = getattr(inner, "__qualname__", function.name)
         # A `partial` cannot be imported by name. Instead, the child imports the wrapped function's module, and looks
         # there for the app that registered the task.
         if isinstance(inner, partial) and module == "functools":
             module = getattr(inner.func, "__module__", None) or module
-            qualified_name = f"app with {function.name!r}"
-        return Load(function.name, module, qualified_name)
+            qualified_name = None
+        return LoadRequest(function.name, module, qualified_name)
 
 
 @final
@@ -52,38 +53,63 @@ class Loader:
         self._hook_modules = hook_modules
         self._is_worker_isolated = is_worker_isolated
 
-    def find(self, load: Load) -> TaskFunction[..., Any]:
+    def find(self, request: LoadRequest) -> TaskFunction[..., Any]:
         if self._entry_point is None:
-            return self._import(load)
+            return self._import(request)
         if self._is_worker_isolated:
-            return self._take_from_app(self._entry_point(), load)
+            return self._take_from_app(self._entry_point(), request)
         try:
-            return self._import(load)
+            return self._import(request)
         except Exception:
-            return self._take_from_app(self._entry_point(), load)
+            return self._take_from_app(self._entry_point(), request)
 
-    def _take_from_app(self, app: App, load: Load) -> TaskFunction[..., Any]:
+    def _take_from_app(self, app: App, request: LoadRequest) -> TaskFunction[..., Any]:
         for module in self._hook_modules:  # the worker may have imported these after its entry point
             importlib.import_module(module)
-        if load.name not in app.functions:
-            raise LookupError(f"the app has no task named {load.name!r} in a child process; register it on import")
-        return app.functions[load.name]
+        if request.name not in app.functions:
+            raise LookupError(f"the app has no task named {request.name!r} in a child process; register it on import")
+        return app.functions[request.name]
 
-    def _import(self, load: Load) -> TaskFunction[..., Any]:
+    def _import(self, request: LoadRequest) -> TaskFunction[..., Any]:
         """Import a function. Prefer the `TaskFunction` registered with an app in one of the imported modules."""
-        modules = [importlib.import_module(name) for name in (load.module, *self._hook_modules)]
-        function: Any = modules[0]  # follow the dotted name, starting from the function's own module
-        for name in load.qualified_name.split("."):
-            function = getattr(function, name, None)
+        modules = [importlib.import_module(name) for name in (request.module, *self._hook_modules)]
+        function: Any = None
+        if request.qualified_name is not None:
+            function = _resolve_dotted_name(modules[0], request.qualified_name)
         if isinstance(function, TaskFunction):
-            return function.app.functions.get(load.name, function) if function.app else function
+            return _prefer_registered(function, request.name)
 
-        # The name leads to an undecorated function or to nothing, so look for an app that has the task.
-        for module in modules:
-            for value in list(vars(module).values()):
-                if type(value) is App and load.name in value.functions:
-                    return value.functions[load.name]
+        # The name leads to an undecorated function or to nothing.
+        registered = _find_in_apps(modules, request.name)
+        if registered is not None:
+            return registered
+        if function is not None:
+            return TaskFunction(function, request.name, options={})
 
-        if function is None:
-            raise LookupError(f"an isolated task must be importable, but {load.module} has no {load.qualified_name}")
-        return TaskFunction(function, load.name, options={})
+        missing = request.qualified_name or f"app with {request.name!r}"
+        raise LookupError(f"an isolated task must be importable, but {request.module} has no {missing}")
+
+
+def _resolve_dotted_name(module: ModuleType, dotted_name: str) -> Any:
+    """Return the module's object of this name, or None."""
+    value: Any = module
+    for name in dotted_name.split("."):
+        value = getattr(value, name, None)
+    return value
+
+
+def _prefer_registered(function: TaskFunction[..., Any], task_name: str) -> TaskFunction[..., Any]:
+    """Return the app's task of this name if there is one, since a function can be registered under several names."""
+    if not function.app:
+        return function
+    return function.app.functions.get(task_name, function)
+
+
+def _find_in_apps(modules: Sequence[ModuleType], task_name: str) -> TaskFunction[..., Any] | None:
+    """Look for the task in each app that is a global variable of one of the modules."""
+    for module in modules:
+        for value in list(vars(module).values()):
+            # `isinstance` would evaluate lazy proxies, such as Django's settings.
+            if type(value) is App and task_name in value.functions:
+                return value.functions[task_name]
+    return None

@@ -1,8 +1,8 @@
 """The messages between a worker and its child process.
 
-The worker first sends a `Setup`. For each attempt it then sends a `Load`, to which the child responds with None or a
-`Failure`, and a `Run`. During the run, the child sends any number of progress texts and `Outage`s, and finally a
-`Finished`.
+The worker first sends a `Setup`. For each attempt it then sends a `LoadRequest`, to which the child responds with
+`Loaded` or a `Failure`, and a `Run`. During the run, the child sends any number of progress texts and `Outage`s, and
+finally a `Finished`.
 """
 
 import copyreg
@@ -30,6 +30,11 @@ class Setup:
     is_worker_isolated: bool
     hook_modules: Sequence[str]
     endpoints: str | Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """Reports that the child has imported the task function, and waits for a `Run`."""
 
 
 @dataclass(frozen=True, slots=True)

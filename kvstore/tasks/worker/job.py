@@ -15,7 +15,7 @@ from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import do_nothing
 
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
-GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
+WORKER_STOPPING: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
 LEASE_LOST: Final = Failure("the worker has lost its lease or its cluster", kind="lost")
 # To batch reports into one request, a finished attempt may wait until this many seconds after its assignment.
 LINGER_SECONDS: Final = 0.005
@@ -23,59 +23,75 @@ LINGER_SECONDS: Final = 0.005
 
 @final
 class ReportLinger:
-    """Batches the reports of short attempts that were assigned together into one request and one log entry."""
+    """Batches the reports of short attempts that were assigned together into one request and one log entry.
+
+    The dispatcher adds 1 to `running` for each attempt of the batch. Each attempt awaits `finished` before it reports,
+    which returns when the last attempt has finished too, or when LINGER_SECONDS are over.
+    """
 
     def __init__(self) -> None:
         self.running = 0  # the attempts that have no outcome yet
-        self._until = time.monotonic() + LINGER_SECONDS
-        self._over: asyncio.Event | None = None  # ends the wait; it is created only if an attempt has to wait
+        self._deadline = time.monotonic() + LINGER_SECONDS
+        self._may_report: asyncio.Event | None = None  # created only if an attempt has to wait
 
     async def finished(self) -> None:
         """Record that an attempt has its outcome, and wait briefly for the outcomes of the other attempts."""
         self.running -= 1
         if not self.running:
-            if self._over is not None:
-                self._over.set()
+            if self._may_report is not None:
+                self._may_report.set()
             return
 
-        seconds_left = self._until - time.monotonic()
+        seconds_left = self._deadline - time.monotonic()
         if seconds_left > 0:
-            if self._over is None:
-                self._over = asyncio.Event()
-                asyncio.get_running_loop().call_later(seconds_left, self._over.set)
-            await self._over.wait()
+            if self._may_report is None:
+                self._may_report = asyncio.Event()
+                asyncio.get_running_loop().call_later(seconds_left, self._may_report.set)
+            await self._may_report.wait()
 
 
 @dataclass(slots=True, eq=False)
 class Job:
+    """The worker's record of one attempt. Its fields are grouped by the phase that fills them in."""
+
+    # The assignment
     client: Client
-    assigned: TaskAttempt
-    task: Task  # `assigned.task`, cached because protobuf makes a new object on each access
-    must_confirm: bool  # the attempt may start only after the cluster has recorded its start
+    assignment: TaskAttempt
+    task: Task  # `assignment.task`, cached because protobuf makes a new object on each access
+    must_confirm_start: bool  # the function may be called only after the cluster has recorded the start
+
+    # Running the function
+    call: Call | None = None  # the function and its input, once the job has a slot
+    span: Span = None  # set if tracing is on
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
-    deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
+    run_seconds: float = 0.0  # set when the function has ended
     progress: str = ""  # the latest progress text, until a heartbeat has sent it
+    on_journal_append: Callable[[], object] = do_nothing  # called after each new entry of a workflow's journal
+
+    # Enforcing the task's `run_timeout`
+    deadline: float = math.inf  # in monotonic time
     has_timed_out: bool = False
     has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
+    waive_timeout: Callable[[], object] = do_nothing  # asks the cluster not to enforce the timeout
+
+    # Stopping early
+    stop_outcome: Failure | None = None  # the argument of the first call of `stop`
+    asyncio_task: "asyncio.Task[None] | None" = None  # what `stop` cancels; None while reporting
+
+    # Reporting the outcome
+    linger: ReportLinger | None = None  # None if the report must not wait for others
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
     is_held_back: bool = False  # the cluster has refused the outcome, because of a rate limit or a lack of space
-    report_stall: Callable[[], object] = do_nothing  # tells the cluster to stop enforcing the run timeout
-    on_append: Callable[[], object] = do_nothing  # called after each new entry of a workflow's journal
-    stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
-    linger: ReportLinger | None = None
-    runs_in: "asyncio.Task[None] | None" = None  # the asyncio task that `stop` cancels; None while reporting
-    seconds: float = 0.0  # how long the function has run, once it has ended
-    call: Call | None = None
-    span: Span = None
-    failure: Failure | None = LEASE_LOST  # a report replaces this with its failure, or with None for a success
-    state: str = ""  # the task's state after the report, if it is known
+    # None after a success. The default remains only if the worker's session ends before the report.
+    reported_failure: Failure | None = LEASE_LOST
+    task_state: str = ""  # the state after the report, such as "done" or "failed", if it is known
 
     def stop(self, outcome: Failure) -> None:
         """Stop the attempt, unless it has an outcome already."""
-        if self.stopped is None:
-            self.stopped = outcome
-            if self.runs_in is not None:
-                self.runs_in.cancel()
+        if self.stop_outcome is None:
+            self.stop_outcome = outcome
+            if self.asyncio_task is not None:
+                self.asyncio_task.cancel()
 
     def time_out(self) -> None:
         self.has_timed_out = True
@@ -92,7 +108,7 @@ class Job:
         """Record that a client call inside the task has to wait for the cluster. Any thread may call this."""
         if not self.has_met_outage:
             self.has_met_outage = True
-            self.report_stall()
+            self.waive_timeout()
 
     def set_progress(self, text: str) -> None:
         self.progress = text

@@ -2,16 +2,23 @@
 
 from collections.abc import Sequence
 from contextvars import Context
+from typing import Final
 
 from kvstore.client import tracing
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.logs import Logger
-from kvstore.tasks.attempt.outcome import STOPPED, Failure
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import running
 from kvstore.tasks.hooks import AttemptOutcome, Hook, OutcomeKind, around, sentry_hooks
 from kvstore.tasks.worker.job import LEASE_LOST, NOT_STARTED, Job
 
 log = Logger("kvstore.tasks.worker")
+
+# The context variables that are valid only during an attempt, and so are hidden from the outcome hooks.
+_ATTEMPT_VARIABLES: Final = (
+    running,  # the value of `current()`, whose writes could no longer be committed
+    on_rate_limit,  # a callback that would ask the cluster to waive the attempt's timeout
+)
 
 
 def start_span(job: Job) -> None:
@@ -20,7 +27,7 @@ def start_span(job: Job) -> None:
     attributes = {
         "messaging.message.id": task.id,
         "kvstore.task.name": task.name,
-        "kvstore.attempt": job.assigned.number,
+        "kvstore.attempt": job.assignment.number,
     }
     headers = {header.name: header.value for header in task.trace_context}
     job.span = tracing.start_processing(task.name, task.queue, headers, attributes)
@@ -29,13 +36,18 @@ def start_span(job: Job) -> None:
 def notify(hooks: Sequence[Hook], job: Job) -> None:
     """Call the outcome hooks, and end the attempt's span."""
     outcome = _outcome(job)
+    scopes: Sequence[Hook] = ()
     if job.call is not None and job.call.context is not None:
         _adopt_variables(job.call.context)
-        _call_hooks(hooks, outcome)
-    elif own_scope := sentry_hooks():  # the function has run in a child process, or not at all
-        with around(own_scope):
-            _call_hooks(hooks, outcome)
     else:
+        # No task hooks have run in this process, so the attempt has no Sentry scope yet. If the program uses Sentry,
+        # open one. Otherwise the tags that an outcome hook sets would appear in the events of other attempts.
+        scopes = sentry_hooks()
+
+    if scopes:
+        with around(scopes):
+            _call_hooks(hooks, outcome)
+    else:  # the usual case, which saves the cost of a context manager
         _call_hooks(hooks, outcome)
 
     if job.span is not None:
@@ -53,23 +65,24 @@ def _call_hooks(hooks: Sequence[Hook], outcome: AttemptOutcome) -> None:
 def _adopt_variables(context: Context) -> None:
     """Let the outcome hooks see what the task hooks have set. This changes only the job's own asyncio task."""
     for variable, value in context.items():
-        if variable not in (running, on_rate_limit):  # the attempt is over, so `current()` must fail
+        if variable not in _ATTEMPT_VARIABLES:
             variable.set(value)
 
 
 def _end_span(job: Job, outcome: AttemptOutcome) -> None:
     span = job.span
     span.set_attribute("kvstore.outcome", outcome.kind)
-    if job.failure is not None and job.failure.suspension is not None:
-        span.set_attribute("kvstore.waits_for", job.failure.suspension.reason)
+    if job.reported_failure is not None and job.reported_failure.suspension is not None:
+        span.set_attribute("kvstore.waits_for", job.reported_failure.suspension.reason)
     if outcome.is_failure:
         tracing.set_error(span, outcome.exception or outcome.error, outcome.kind)
     span.end()
 
 
 def _outcome(job: Job) -> AttemptOutcome:
-    failure = job.failure
-    if failure is LEASE_LOST and not job.started_at:  # a task that was only prefetched has not failed
+    failure = job.reported_failure
+    has_started = job.started_at > 0
+    if failure is LEASE_LOST and not has_started:  # a task that was only prefetched has not failed
         failure = NOT_STARTED
 
     kind: OutcomeKind = "completed"
@@ -85,28 +98,29 @@ def _outcome(job: Job) -> AttemptOutcome:
         id=task.id,
         name=task.name,
         queue=task.queue,
-        number=job.assigned.number,
+        number=job.assignment.number,
         headers={header.name: header.value for header in task.headers},
         kind=kind,
-        state=job.state,
-        seconds=job.seconds,
+        state=job.task_state,
+        seconds=job.run_seconds,
         error=error,
         exception=exception,
     )
 
 
 def _kind(job: Job, failure: Failure) -> OutcomeKind:
-    if job.state == "cancelled" or failure.is_cancelled:
+    if job.task_state == "cancelled" or failure.is_cancelled:
         return "cancelled"
     if failure.is_released:
         return _released_kind(failure)
     if failure.kind is not None:
         return failure.kind
-    if job.started_at + job.seconds > job.deadline:  # the function blocked the event loop, and was interrupted
+    has_overrun = job.started_at + job.run_seconds > job.deadline
+    if has_overrun:  # the function blocked the event loop, and was interrupted
         return "timed_out"
-    if failure.error == STOPPED.error:  # the cluster has taken the attempt away, although nobody cancelled it
+    if failure.is_stopped:  # the cluster has taken the attempt away, although nobody cancelled it
         return "lost"
-    is_retried_on_request = failure.is_requested and job.state != "failed"
+    is_retried_on_request = failure.is_requested and job.task_state != "failed"
     return "retry" if is_retried_on_request else "raised"
 
 

@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Callable
-from typing import Any, final
+from typing import Any, cast, final
 
 import structlog
 
@@ -16,30 +16,30 @@ log = Logger("kvstore.tasks.worker")
 
 @final
 class TaskLog:
-    def __init__(self, routine: Any = None) -> None:
-        """`routine` is the logger for starts and completions, which are so frequent that its speed matters."""
-        # Returns whether a log level is enabled. Checking first avoids collecting the fields of a discarded line.
-        self._is_enabled: Callable[[int], bool] = lambda _: True
-        if routine is None and not structlog.is_configured():
-            self._is_enabled = logging.getLogger("kvstore.tasks.worker").isEnabledFor
-        elif hasattr(type(routine), "is_enabled_for"):
-            self._is_enabled = routine.is_enabled_for
-        self._routine = log.bind() if routine is None else routine
+    """Writes one line for each event of an attempt.
+
+    routine_logger: replaces the module's logger for starts, completions and other events that are so frequent that the
+        logger's speed matters.
+    """
+
+    def __init__(self, routine_logger: Any = None) -> None:
+        self._is_enabled = _level_check(routine_logger)
+        self._routine_logger = log.bind() if routine_logger is None else routine_logger
 
     def started(self, job: Job) -> None:
         if self._is_enabled(logging.INFO):
-            self._routine.info("task started", **_fields(job))
+            self._routine_logger.info("task started", **_fields(job))
 
     def completed(self, job: Job) -> None:
         if self._is_enabled(logging.INFO):
-            self._routine.info("task succeeded", **_fields(job))
+            self._routine_logger.info("task succeeded", **_fields(job))
 
     def failed(self, job: Job, failure: Failure) -> None:
         summary = failure.summary
         if failure.suspension is not None:
-            self._routine.info("workflow suspended", **_fields(job), waits_for=failure.suspension.reason)
+            self._routine_logger.info("workflow suspended", **_fields(job), waits_for=failure.suspension.reason)
         elif failure.is_cancelled:
-            self._routine.info("workflow cancelled", **_fields(job))
+            self._routine_logger.info("workflow cancelled", **_fields(job))
         elif failure.is_leaving:
             log.info("task put back", **_fields(job), reason=summary)
         elif failure.is_released:
@@ -52,7 +52,7 @@ class TaskLog:
             log.error("task attempt failed", **_fields(job), error=summary)
 
     def stopped(self, job: Job) -> None:
-        write = log.info if job.state == "cancelled" else log.warning
+        write = log.info if job.task_state == "cancelled" else log.warning
         write("task stopped; it was cancelled, has timed out or was reassigned", **_fields(job))
 
     def dead_lettered(self, job: Job) -> None:
@@ -62,15 +62,25 @@ class TaskLog:
         log.warning("workflow finished with unread signals", **_fields(job), count=count)
 
     def conflicted(self, job: Job) -> None:
-        self._routine.info("task conflicted with another write; running it again", **_fields(job))
+        self._routine_logger.info("task conflicted with another write; running it again", **_fields(job))
 
     def not_reported(self, job: Job, reason: str) -> None:
         log.warning("could not report task outcome; retrying", **_fields(job), reason=reason)
 
 
+def _level_check(logger: Any) -> Callable[[int], bool]:
+    """Return a test of whether a log level is enabled, which saves collecting the fields of a discarded line."""
+    if logger is None and not structlog.is_configured():  # the lines go to the standard library's logging
+        return logging.getLogger("kvstore.tasks.worker").isEnabledFor
+    # Look at the class, because a generic structlog logger takes any attribute for a logging method.
+    if logger is not None and hasattr(type(logger), "is_enabled_for"):
+        return cast(Callable[[int], bool], logger.is_enabled_for)
+    return lambda _level: True  # the logger cannot tell, so it gets every line
+
+
 def _fields(job: Job) -> dict[str, Any]:
     task = job.task
-    fields = {"task": task.id, "name": task.name, "queue": task.queue, "attempt": job.assigned.number}
+    fields = {"task": task.id, "name": task.name, "queue": task.queue, "attempt": job.assignment.number}
     if job.started_at:
         fields["seconds"] = round(time.monotonic() - job.started_at, 4)
     return fields

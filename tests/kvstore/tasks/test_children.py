@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from kvstore.tasks import App, TaskFailed
-from kvstore.tasks.processes.loading import Load, Loader
+from kvstore.tasks.processes.loading import Loader, LoadRequest
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.unruly_app import (
     app,
@@ -113,9 +113,9 @@ async def test_only_an_isolated_worker_runs_its_entry_point_for_an_importable_fu
 def test_child_takes_a_function_that_is_not_importable_from_the_entry_point() -> None:
     own = App()
     local = own.task(name="local")(lambda: None)
-    assert Loader(lambda: own, [], is_worker_isolated=False).find(Load.of(local)) is local
+    assert Loader(lambda: own, [], is_worker_isolated=False).find(LoadRequest.of(local)) is local
     with pytest.raises(LookupError, match="no task named 'local'"):
-        Loader(App, [], is_worker_isolated=False).find(Load.of(local))
+        Loader(App, [], is_worker_isolated=False).find(LoadRequest.of(local))
 
 
 def test_no_function_is_loaded_after_the_entry_point_has_failed() -> None:
@@ -123,4 +123,4 @@ def test_no_function_is_loaded_after_the_entry_point_has_failed() -> None:
         raise OSError("the database is down")
 
     with pytest.raises(OSError, match="the database is down"):
-        Loader(entry_point, [], is_worker_isolated=True).find(Load.of(describe_child))
+        Loader(entry_point, [], is_worker_isolated=True).find(LoadRequest.of(describe_child))

@@ -153,7 +153,7 @@ async def test_exception_for_a_blocked_thread_does_not_stall_a_profiled_worker()
 
 
 def test_outage_after_the_time_limit_does_not_hide_it() -> None:
-    job = Job(None, TaskAttempt(), Task(), must_confirm=False)
+    job = Job(None, TaskAttempt(), Task(), must_confirm_start=False)
     assert not job.has_timed_out
     job.time_out()
     job.note_outage()

@@ -1,0 +1,98 @@
+"""Finds the parameters and type hints of a task function, which decorators may have wrapped.
+
+    @with_database                     # returns `wrapper(user)`, and supplies `db` itself
+    def greet(db, user: User): ...
+
+Here the hints come from `greet`, but a caller's first argument is `user`, as the wrapper has it.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from inspect import Parameter
+from typing import Any, Final, NamedTuple, final
+
+from kvstore.common import codec
+
+_POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_KEYWORD: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+UNKNOWN_PARAMETER: Final = ""  # the name for an argument that cannot be matched to a parameter; it has no hint
+
+
+class NumericParameter(NamedTuple):
+    name: str
+    position: int | None  # None unless the parameter is positional
+
+
+@final
+class Parameters:
+    """Matches the arguments of a call to the names and hints of a function's parameters."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.wrapper_signature = _signature(function, follow_wrapped=False)  # what a call must fit
+        inner_signature = _signature(function, follow_wrapped=True)
+        inner = inspect.unwrap(function)
+        self._is_wrapped = inner is not function
+
+        namespace = _globals_of(inner)
+        parameters = inner_signature.parameters.values()
+        self.hints = {parameter.name: _hint(parameter.annotation, namespace) for parameter in parameters}
+        self.result_hint = _hint(inner_signature.return_annotation, namespace)
+
+        # The signature by which arguments get their names.
+        self.naming_signature = self.wrapper_signature if self._wrapper_omits_parameters() else inner_signature
+
+    def may_shift_positions(self) -> bool:
+        """Return whether a wrapper takes `*args`, and so may insert arguments of its own before the caller's."""
+        return self._is_wrapped and bool(_names(self.wrapper_signature, Parameter.VAR_POSITIONAL))
+
+    def _wrapper_omits_parameters(self) -> bool:
+        """Return whether the wrapper lists only some of the function's parameters, as in the module's example."""
+        is_proper_subset = set(self.wrapper_signature.parameters) < set(self.hints)
+        return is_proper_subset and not self.may_shift_positions()
+
+    def numeric(self) -> list[NumericParameter]:
+        """Return the parameters whose arguments must arrive as numbers or booleans."""
+        if self._is_wrapped:  # a decorator may convert text to numbers
+            return []
+        positions = {name: position for position, name in enumerate(_names(self.naming_signature, *_POSITIONAL))}
+        names = [name for name, hint in self.hints.items() if hint in (bool, int, float)]
+        return [NumericParameter(name, positions.get(name)) for name in names]
+
+    def positional_names(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the name of the parameter that takes each of `args`."""
+        try:
+            self.naming_signature.bind(*args, **kwargs)
+        except TypeError:  # a decorator adds arguments, so positions cannot be matched to parameters
+            return [UNKNOWN_PARAMETER] * len(args)
+
+        names = _names(self.naming_signature, *_POSITIONAL, Parameter.VAR_POSITIONAL)
+        while len(names) < len(args):
+            names.append(names[-1])  # the last parameter is `*args`, which takes all further positions
+        return names[: len(args)]
+
+    def keyword_names(self, kwargs: Mapping[str, Any]) -> dict[str, str]:
+        """Return the name of the parameter that takes each keyword: its namesake, or else `**kwargs`."""
+        declared = _names(self.naming_signature, *_KEYWORD)
+        catch_all = _names(self.naming_signature, Parameter.VAR_KEYWORD)
+        fallback = catch_all[0] if catch_all else UNKNOWN_PARAMETER
+        return {keyword: keyword if keyword in declared else fallback for keyword in kwargs}
+
+
+def _names(signature: inspect.Signature, *kinds: object) -> list[str]:
+    return [parameter.name for parameter in signature.parameters.values() if parameter.kind in kinds]
+
+
+def _globals_of(function: Callable[..., Any]) -> dict[str, Any]:
+    plain_function = getattr(function, "func", function)  # unwraps a `functools.partial`
+    return getattr(plain_function, "__globals__", {})
+
+
+def _hint(annotation: Any, namespace: dict[str, Any]) -> Any:
+    return Any if annotation is Parameter.empty else codec.resolve(annotation, namespace)
+
+
+def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    with suppress(ValueError, NameError):  # some built-in functions have no signature
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(lambda *args, **kwargs: None)
