@@ -46,8 +46,6 @@ class KeepAliveQueue:
         self._lessor = lessor
         self._renewer = renewer
         self._timeout = replica.config.request_timeout
-        # The timeout of a forwarded call equals the election timeout, after which the leader may have changed.
-        self._call_timeout = replica.config.election_timeout / 1000
         self._queue: list[KeepAlive] = []
         self._queued_leases = 0
         self._current_batch: list[KeepAlive] = []  # the keep-alives that are being served
@@ -115,6 +113,19 @@ class KeepAliveQueue:
             self._current_batch = batch  # without the refused keep-alives
             await self._retry(batch, failure)
 
+    async def _call_leader(self, request: bytes) -> bytes:
+        """Wait for the leader's response for as long as it leads. A retry would not make a busy leader faster."""
+        leader = self._replica.leader_id
+        call = asyncio.ensure_future(self._calls.call(KEEP_ALIVE_LEASES, request, self._timeout))
+        try:
+            while self._replica.leader_id == leader:
+                await asyncio.wait([call], timeout=RETRY_SECONDS)
+                if call.done():
+                    return call.result()
+        finally:
+            call.cancel()
+        raise LEADER_CHANGED.fresh()
+
     async def _retry(self, batch: list[KeepAlive], error: KvError) -> None:
         """Queue the keep-alives again. Fail those that were forwarded, have timed out, or got a permanent error."""
         now = self._replica.now()
@@ -142,12 +153,8 @@ class KeepAliveQueue:
             return
 
         request = KeepAliveLeasesRequest(ids=[id_ for keep_alive in batch for id_ in keep_alive.ids])
-        try:
-            answer = await self._calls.call(KEEP_ALIVE_LEASES, request.SerializeToString(), self._call_timeout)
-            ttls = _decode_ttls(answer, len(request.ids))
-        except KvError as error:
-            failure = NO_LEADER if error == TIMEOUT else error  # unlike TIMEOUT, NO_LEADER is retried
-            raise failure.fresh() from None
+        response = await self._call_leader(request.SerializeToString())
+        ttls = _decode_ttls(response, len(request.ids))
 
         offset = 0
         for keep_alive in batch:

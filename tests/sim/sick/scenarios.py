@@ -16,6 +16,7 @@ from unittest import mock
 from structlog.testing import capture_logs
 
 from kvstore.pb.rpc_pb2 import RangeRequest
+from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES
 from raft.fitness.rule import Condition
 from raft.testing.loop import MILLISECOND, SECOND
 from raft.types import Role
@@ -101,9 +102,7 @@ async def does_no_harm(trouble: Callable[[World, ExitStack], None], world: World
         trouble(world, stack)
         await asyncio.sleep(HELD_SECONDS)
     await asyncio.sleep(5)
-    # A follower gives up forwarding keep-alives to a leader that takes more than a second, whatever its fitness.
-    failures = [failure for failure in clients.failures if not ("lease" in failure and "timed out" in failure)]
-    assert not failures, failures[0]
+    assert not clients.failures, clients.failures[0]
     assert not world.gone_at, "a lease was lost"
     assert leader_of(world).term == term, "the leader changed"
 
@@ -125,6 +124,18 @@ def all_are_starved(world: World, stack: ExitStack) -> None:
 
 def leader_is_overloaded(world: World, stack: ExitStack) -> None:
     stack.enter_context(faults.starved(world, leader_of(world), is_computing=True))
+
+
+def leader_renews_leases_slowly(world: World, stack: ExitStack) -> None:
+    """An overloaded leader needs more than an election timeout for the keep-alives that followers forward."""
+    methods = leader_of(world).server.calls.methods
+    renew = methods[KEEP_ALIVE_LEASES]
+
+    async def renew_slowly(request: bytes) -> bytes:
+        await asyncio.sleep(1.5)
+        return await renew(request)
+
+    stack.enter_context(mock.patch.dict(methods, {KEEP_ALIVE_LEASES: renew_slowly}))
 
 
 def all_wait_for_a_large_entry(world: World, stack: ExitStack) -> None:
@@ -216,6 +227,7 @@ _TROUBLES: Final = (
     only_one_disk_is_fast,
     all_are_starved,
     leader_is_overloaded,
+    leader_renews_leases_slowly,
     all_wait_for_a_large_entry,
     leader_computes_a_large_entry,
 )
