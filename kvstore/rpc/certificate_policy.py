@@ -76,10 +76,10 @@ def read_revoked(file: Path) -> frozenset[int]:
 class Admission:
     """Admits the connections of one listener or channel, and closes those that are no longer trusted."""
 
-    def __init__(self, allowed: Allowed, *, of_its_address: bool = False) -> None:
-        """If `of_its_address` is set, the caller must also check each connection with `admits_address`."""
+    def __init__(self, allowed: Allowed, *, checks_address: bool = False) -> None:
+        """If `checks_address` is set, the caller must also check each connection with `admits_address`."""
         self._allowed = allowed
-        self.of_its_address = of_its_address
+        self.checks_address = checks_address
         self._revoked_serials: frozenset[int] = frozenset()
         self._trusted_cas: frozenset[bytes] = frozenset()
         self._contexts: WeakSet[ssl.SSLContext] = WeakSet()  # the SSL contexts created since the last removal of a CA

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import MALFORMED, TIMEOUT, TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.rpc.server.base import UNEXPECTED
-from kvstore.rpc.server.generated import abort
+from kvstore.rpc.server.contexts import abort
 
 log = structlog.get_logger(__name__)
 

@@ -246,7 +246,7 @@ class LiveTls:
         if isinstance(tls, ServerTls):
             self._ca_file = tls.client_ca_file
             self._make_context: Callable[[], ssl.SSLContext] = partial(tls.context, protocols)
-            self.admission = Admission(tls.allowed, of_its_address=tls.of_its_address)
+            self.admission = Admission(tls.allowed, checks_address=tls.of_its_address)
         else:
             self._ca_file = tls.ca_file
             self._make_context = tls.context

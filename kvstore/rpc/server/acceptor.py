@@ -5,7 +5,8 @@ from typing import Final, final
 
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.http2.frames import PREFACE
-from kvstore.rpc.server.session import ServerSession, ServerState
+from kvstore.rpc.server.server_state import ServerState
+from kvstore.rpc.server.session import ServerSession
 
 _NO_HTTP1: Final = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 
@@ -39,7 +40,7 @@ class Acceptor(asyncio.Protocol):
         self._handshake_timer = shared.loop.call_later(
             shared.options.handshake_timeout_ms / 1000, self._transport.abort
         )
-        if admission is not None and admission.of_its_address:
+        if admission is not None and admission.checks_address:
             self._transport.pause_reading()
             self._address_check = shared.loop.create_task(self._check_address(admission))
 

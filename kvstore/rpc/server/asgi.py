@@ -14,7 +14,8 @@ import structlog
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.server.request_parsing import RequestHead
-from kvstore.rpc.server.session import Method, ServerSession, ServerStream
+from kvstore.rpc.server.routing import Method, ServerStream
+from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import PART_BYTES
 from kvstore.rpc.wire.metadata import Headers
@@ -101,7 +102,7 @@ class AsgiStream(ServerStream):
     def _count_upload(self) -> None:
         """Count the unread part of the body against the upload memory budget. The application counts the rest."""
         if self._session is not None:
-            self._session.set_upload_bytes(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
+            self._session.uploads.set_bytes(self._stream_id, self._body_bytes + PART_BYTES * len(self._body))
 
     def _start_body_timeout(self) -> None:
         if self._session is not None:

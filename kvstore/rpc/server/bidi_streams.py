@@ -14,14 +14,10 @@ from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, StreamHandlerFactory
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.fast_path import FastPathRpc
-from kvstore.rpc.server.gate import Gate
-from kvstore.rpc.server.request_parsing import (
-    CUT_MESSAGE,
-    NO_TIMEOUT,
-    RequestHead,
-    failure_response,
-)
-from kvstore.rpc.server.session import Method, ServerSession, ServerStream
+from kvstore.rpc.server.gate import Gate, StreamAdmission
+from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_TIMEOUT, RequestHead, failure_response
+from kvstore.rpc.server.routing import Method, ServerStream
+from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import Deframer, frame, prefix_of
@@ -75,8 +71,8 @@ class FastPathStream(FastPathRpc):
         try:
             messages = self._deframer.feed(data) if data else []
             # Count an incomplete message against the upload budget, or release one that was counted before.
-            if self._deframer.buffered_bytes or session.uploads:
-                session.set_upload_bytes(self._stream_id, self._deframer.memory_bytes)
+            if self._deframer.buffered_bytes or session.uploads.by_stream:
+                session.uploads.set_bytes(self._stream_id, self._deframer.memory_bytes)
 
             if messages:
                 self._counts.received_messages += len(messages)
@@ -215,12 +211,12 @@ class StreamMethod(Method):
     def __init__(self, factory: StreamHandlerFactory, bytes_max: int, gate: Gate, counts: MethodCounts) -> None:
         self.bytes_max = bytes_max
         self.counts = counts
-        self.factory = gate.opening(factory)  # runs the admission checks, and then creates the service's handler
+        self.factory = StreamAdmission(gate, factory).open
         self.rules = gate.rules  # the server's admission rules, which include its rate limiter
         self._gate = gate
 
     def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream | None:
-        session.streams_begun += 1
+        session.calls_begun.streaming += 1
         refused = self._gate.refusal()
         if refused is not None:
             self.counts.started += 1

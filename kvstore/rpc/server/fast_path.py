@@ -6,10 +6,9 @@ The native server's fast path serves calls without a task for each: see unary_ca
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore.rpc.server.request_parsing import (
-    RequestHead,
-)
-from kvstore.rpc.server.session import ServerSession, ServerStream
+from kvstore.rpc.server.request_parsing import RequestHead
+from kvstore.rpc.server.routing import ServerStream
+from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 
 _NO_METADATA: Final[Mapping[str, str | bytes]] = {}

@@ -7,8 +7,8 @@ from typing import Any, Protocol
 
 from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
 from kvstore.rpc.server.counts import Counts
-from kvstore.rpc.server.gate import Rules
 from kvstore.rpc.server.local import LocalMethods
+from kvstore.rpc.server.rules import Rules
 
 
 class Http1(Protocol):

@@ -19,7 +19,8 @@ from kvstore.rpc.server.accepting import BACKLOG, Listener
 from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
-from kvstore.rpc.server.session import Method, ServerState
+from kvstore.rpc.server.routing import Method
+from kvstore.rpc.server.server_state import ServerState
 from kvstore.rpc.server.sockets import listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import LiveTls, ServerTls

@@ -10,10 +10,7 @@ A refusal costs almost as much as a small request, so refusing alone would prote
 
 The messages of streams cannot be refused, so only the third stage applies to them.
 
-From the second stage on, even the admitted calls of a client may be postponed briefly. A client that floods the server
-at a limit of 1,000 puts a second gets one put admitted every millisecond. Each of these would need a log entry of its
-own, and so delay the other clients. They therefore wait until another client's put arrives, and share its log entry.
-If none arrives, they proceed together after POSTPONE_SECONDS, or when POSTPONED_MAX of them are waiting.
+From the second stage on, even the admitted calls of a client may be postponed briefly (postponed_calls.py).
 """
 
 import asyncio
@@ -23,6 +20,7 @@ from typing import Final, NamedTuple, Protocol, final
 
 from kvstore.errors import KvError, rate_limited
 from kvstore.rpc.server.base import Call, Caller, CallHandler
+from kvstore.rpc.server.postponed_calls import PostponedCalls, can_postpone
 
 PROMPT_REFUSALS: Final = 50  # refusals per second that a client gets without a delay
 # Maximum delay of a refusal. A token bucket takes this long to fill, so a client loses no tokens by waiting.
@@ -31,12 +29,9 @@ DELAYED_MAX: Final = 2_000  # maximum number of delayed refusals per client
 # Maximum number of delayed refusals across all clients. They count towards the server's limit on calls in progress.
 ALL_DELAYED_MAX: Final = 8_000
 RETRY_SECONDS_MAX: Final = 1.0
-FLOOD_SECONDS: Final = 2.0  # stage 3 ends after the client has stayed within PROMPT_REFUSALS for this long
-# How long an admitted call of a flooding client may wait to be batched with another client's call.
-POSTPONE_SECONDS: Final = 0.1
-# The most calls of one method that are postponed. More would slow down the call that they are batched with.
-POSTPONED_MAX: Final = 16
+SLOW_READING_SECONDS: Final = 2.0  # stage 3 ends after the client has stayed within PROMPT_REFUSALS for this long
 
+_IDLE_SECONDS: Final = 2.0  # a client that has sent nothing for this long may be pruned
 _CLIENTS_MIN: Final = 1024  # idle clients are pruned only when there are at least this many clients
 _GOLDEN_RATIO: Final = 0.6180339887  # spreads the delays, since its multiples modulo 1 are evenly distributed
 
@@ -103,14 +98,7 @@ class _Client:
     def last_active(self) -> float:
         return max(self.calls.refilled_at, self.messages.refilled_at)
 
-    def is_flooding(self, limit: Limit) -> bool:
-        """Whether the client is flooding: it has delayed refusals, and its token bucket is nearly empty.
-
-        The calls of such a client can be postponed briefly without lowering its rate.
-        """
-        return self.delayed_refusals > 0 and self.calls.tokens < limit.per_second * POSTPONE_SECONDS
-
-    def next_refusal(self, limit: Limit, now: float) -> KvError:
+    def next_error(self, limit: Limit, now: float) -> KvError:
         """Return a rate limit error. Retry times are staggered, so that the retries do not all arrive at once."""
         next_token = self.calls.refilled_at + (1 - self.calls.tokens) / limit.per_second
         earliest = max(self.retry_at, next_token, now)
@@ -129,11 +117,15 @@ def _spread_delays() -> Iterator[float]:
         yield DELAY_SECONDS_MAX * (1 + fraction) / 2
 
 
-class _PostponedCalls(NamedTuple):
-    """Calls from flooding clients that wait to be batched with another client's call."""
+class _Refusal(NamedTuple):
+    """A call above its client's rate that has yet to get its error."""
 
-    calls: list[Call]
-    timer: asyncio.TimerHandle  # releases the calls if no such call arrives
+    client: _Client
+    limit: Limit
+    fail: Callable[[KvError], None]
+
+    def send(self, now: float) -> None:
+        self.fail(self.client.next_error(self.limit, now))
 
 
 @final
@@ -148,7 +140,7 @@ class RateLimiter:
         self._prune_threshold = _CLIENTS_MIN
         self._delayed_refusals = 0  # the total over all clients
         self._delays = _spread_delays()
-        self._postponed: dict[str, _PostponedCalls] = {}  # by method
+        self._postponed = PostponedCalls()
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
         """Return the calls that may proceed now. The others are refused, or are passed to `proceed` later."""
@@ -160,44 +152,35 @@ class RateLimiter:
                 continue
 
             client = self._get_or_add_client(limit)
-            seconds_left = call.time_remaining
-            can_wait = seconds_left is None or seconds_left > 2 * POSTPONE_SECONDS
-            if not self._admit_or_refuse(client, limit, call, seconds_left, call.fail):
+            time_remaining = call.time_remaining
+            now = self._now()
+            has_token = client.calls.take(1, limit.per_second, now)
+            if not has_token:
+                self._refuse(_Refusal(client, limit, call.fail), call, time_remaining, now)
                 call.request = b""  # frees the request, which may be large
-            elif can_wait and client.is_flooding(limit):
-                self._postpone(method, call, proceed)
+            elif client.delayed_refusals > 0 and can_postpone(time_remaining, client.calls.tokens, limit.per_second):
+                self._postponed.add(method, call, proceed)
             else:
                 admitted.append(call)
 
-        if method in self._postponed:
-            is_full = len(self._postponed[method].calls) >= POSTPONED_MAX
-            if admitted or is_full:
-                admitted += self._take_postponed(method)
+        if method in self._postponed.batches:
+            self._postponed.release_into(admitted, method)
         return admitted
-
-    def _postpone(self, method: str, call: Call, proceed: CallHandler) -> None:
-        def proceed_alone() -> None:
-            if calls := self._take_postponed(method):
-                proceed(calls)
-
-        if method not in self._postponed:
-            timer = asyncio.get_running_loop().call_later(POSTPONE_SECONDS, proceed_alone)
-            self._postponed[method] = _PostponedCalls([], timer)
-        self._postponed[method].calls.append(call)
-
-    def _take_postponed(self, method: str) -> list[Call]:
-        calls, timer = self._postponed.pop(method)
-        timer.cancel()
-        return [call for call in calls if not call.cancelled]
 
     async def admit_or_raise(self, method: str, sender: Sender, time_remaining: float | None) -> None:
         """Admit a call to a generated servicer. Raises KvError."""
         limit = self._policy.of_calls(method, sender)
         if limit is None:
             return
-        refusal: asyncio.Queue[KvError] = asyncio.Queue()  # receives the error, possibly after a delay
-        if not self._admit_or_refuse(self._get_or_add_client(limit), limit, sender, time_remaining, refusal.put_nowait):
-            raise await refusal.get()
+        client = self._get_or_add_client(limit)
+        now = self._now()
+        if client.calls.take(1, limit.per_second, now):
+            return
+
+        # Unlike a future, a queue still accepts a delayed error after the waiting task has been cancelled.
+        errors: asyncio.Queue[KvError] = asyncio.Queue()
+        self._refuse(_Refusal(client, limit, errors.put_nowait), sender, time_remaining, now)
+        raise await errors.get()
 
     def received(self, sender: Sender, messages: int) -> None:
         """Count messages of a stream, and read the connection slowly if they exceed the client's rate."""
@@ -208,46 +191,42 @@ class RateLimiter:
         if not bucket.take(messages, limit.per_second, self._now()):
             sender.slow_down()
 
-    def _admit_or_refuse(
-        self,
-        client: _Client,
-        limit: Limit,
-        sender: Sender,
-        time_remaining: float | None,
-        refuse: Callable[[KvError], None],
-    ) -> bool:
-        """Take a token for a call and return True. Without a token, call `refuse`, either now or after a delay."""
-        now = self._now()
-        if client.calls.take(1, limit.per_second, now):
-            return True
-
+    def _refuse(self, refusal: _Refusal, sender: Sender, time_remaining: float | None, now: float) -> None:
+        """Send a refusal, either now or after a delay."""
         self._policy.refused(sender)
-        delay = 0.0
-        is_prompt = client.prompt_refusals.take(1, PROMPT_REFUSALS, now)
-        if not is_prompt:
-            has_room_to_delay = client.delayed_refusals < DELAYED_MAX and self._delayed_refusals < ALL_DELAYED_MAX
-            if not has_room_to_delay or now < client.slow_reading_until:  # stage 3: read the connection slowly
-                client.slow_reading_until = now + FLOOD_SECONDS
-                sender.slow_down()
-            next_delay = next(self._delays)
-            if has_room_to_delay:  # stage 2: delay the refusal
-                delay = next_delay
-
+        delay = self._escalate(refusal.client, sender, now)
         if time_remaining is not None:
             # Refuse before the deadline, since a timeout would not tell the client that the call had no effect.
             delay = min(delay, time_remaining / 2)
-        if delay:
-            client.delayed_refusals += 1
-            self._delayed_refusals += 1
-            asyncio.get_running_loop().call_later(delay, self._refuse_delayed, client, limit, refuse)
-        else:
-            refuse(client.next_refusal(limit, now))
-        return False
 
-    def _refuse_delayed(self, client: _Client, limit: Limit, refuse: Callable[[KvError], None]) -> None:
-        client.delayed_refusals -= 1
+        if delay:
+            refusal.client.delayed_refusals += 1
+            self._delayed_refusals += 1
+            asyncio.get_running_loop().call_later(delay, self._send_delayed, refusal)
+        else:
+            refusal.send(now)
+
+    def _escalate(self, client: _Client, sender: Sender, now: float) -> float:
+        """Apply the stage that the client has reached, and return the seconds by which to delay its refusal."""
+        # Stage 1: refuse at once.
+        if client.prompt_refusals.take(1, PROMPT_REFUSALS, now):
+            return 0.0
+
+        # Stage 2: delay the refusal.
+        delay = next(self._delays)
+        has_room_to_delay = client.delayed_refusals < DELAYED_MAX and self._delayed_refusals < ALL_DELAYED_MAX
+        if has_room_to_delay and now >= client.slow_reading_until:
+            return delay
+
+        # Stage 3: also read the connection slowly.
+        client.slow_reading_until = now + SLOW_READING_SECONDS
+        sender.slow_down()
+        return delay if has_room_to_delay else 0.0
+
+    def _send_delayed(self, refusal: _Refusal) -> None:
+        refusal.client.delayed_refusals -= 1
         self._delayed_refusals -= 1
-        refuse(client.next_refusal(limit, self._now()))
+        refusal.send(self._now())
 
     def _get_or_add_client(self, limit: Limit) -> _Client:
         client = self._clients.get(limit.client)
@@ -259,6 +238,6 @@ class RateLimiter:
 
     def _prune(self) -> None:
         """Forget idle clients, whose buckets are full again."""
-        cutoff = self._now() - FLOOD_SECONDS
+        cutoff = self._now() - _IDLE_SECONDS
         self._clients = {name: client for name, client in self._clients.items() if client.last_active > cutoff}
         self._prune_threshold = max(_CLIENTS_MIN, 2 * len(self._clients))

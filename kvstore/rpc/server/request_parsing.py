@@ -5,9 +5,9 @@ This is one step on a request's way from the socket to a service:
     http2/connection.py    bytes -> HTTP/2 frames
     http2/headers.py       header block -> header list
     request_parsing.py     header list -> RequestHead (metadata, timeout, encoding), or a refusal
-    session.py             path -> method
+    routing.py             path -> method
     wire/framing.py        DATA frames -> messages
-    generated.py           message -> protobuf object (fast-path services get the bytes and parse them themselves)
+    generated_method.py    message -> protobuf object (fast-path services get the bytes and parse them themselves)
 """
 
 import asyncio

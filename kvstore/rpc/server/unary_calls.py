@@ -11,7 +11,7 @@ from kvstore.errors import RESPONSE_DROPPED, Code, KvError
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, Call, CallHandler
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.fast_path import FastPathRpc
-from kvstore.rpc.server.gate import Gate, deliver
+from kvstore.rpc.server.gate import CallAdmission, Gate
 from kvstore.rpc.server.request_parsing import (
     CUT_MESSAGE,
     NO_MESSAGE,
@@ -20,7 +20,9 @@ from kvstore.rpc.server.request_parsing import (
     RequestHead,
     failure_response,
 )
-from kvstore.rpc.server.session import Method, ServerSession, ServerState, ServerStream
+from kvstore.rpc.server.routing import Method, ServerStream
+from kvstore.rpc.server.server_state import ServerState
+from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import PREFIX_BYTES, Deframer, is_one_message
@@ -99,7 +101,7 @@ class UnaryCall(FastPathRpc):
         if is_last:
             self._finish_request(session, deframer)
         else:  # until the stream ends, even a complete message counts as an upload in progress
-            session.set_upload_bytes(self._stream_id, deframer.memory_bytes + len(self.request))
+            session.uploads.set_bytes(self._stream_id, deframer.memory_bytes + len(self.request))
 
     def _finish_request(self, session: ServerSession, deframer: Deframer) -> None:
         if not deframer.is_between_messages:
@@ -108,7 +110,7 @@ class UnaryCall(FastPathRpc):
             self.fail(NO_MESSAGE)
         else:
             self._is_batched = True
-            session.set_upload_bytes(self._stream_id, size=0)  # the upload is complete
+            session.uploads.set_bytes(self._stream_id, size=0)  # the upload is complete
             self._method.add_to_batch(self)
 
     def closed(self) -> None:
@@ -207,8 +209,7 @@ class UnaryMethod(Method):
         self.counts = counts
         counts.derive_successes(self._count_in_progress)
         self._shared = shared
-        self._handler = handler
-        self._gate = gate  # the admission checks, such as permissions and rate limits
+        self._admission = CallAdmission(gate, handler, counts)  # checks permissions and rate limits
         self._batch: list[Call] = []
 
     def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream:
@@ -223,7 +224,7 @@ class UnaryMethod(Method):
     def _deliver(self) -> None:
         calls = self._batch
         self._batch = []
-        deliver(calls, self._handler, self._gate, self.counts)
+        self._admission.deliver(calls)
 
     def _count_in_progress(self) -> int:
         """Count the calls in progress. Metrics are rarely scraped, so a scan is cheaper than keeping a counter."""

@@ -13,7 +13,8 @@ from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.gate import Gate
-from kvstore.rpc.server.grpcio import CallCollector, Unread, server_arguments
+from kvstore.rpc.server.grpcio import server_arguments
+from kvstore.rpc.server.grpcio_methods import CallCollector, UnreadResponses
 from kvstore.rpc.server.native import NativeServer
 
 
@@ -27,7 +28,7 @@ async def test_calls_of_one_loop_turn_are_handled_as_one_batch() -> None:
             call.reply(call.request)
 
     gate = Gate(make_server(front="grpcio"), "/t.T/M")
-    collector = CallCollector(echo, gate, MethodCounts("/t.T/M"), Unread(ResponseBudget()))
+    collector = CallCollector(echo, gate, MethodCounts("/t.T/M"), UnreadResponses(ResponseBudget()))
     messages = [b"%d" % i for i in range(200)]
     assert await asyncio.gather(*[collector.serve(m, None) for m in messages]) == messages
     assert batches == [200]

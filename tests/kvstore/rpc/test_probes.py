@@ -1,7 +1,7 @@
 """Tests when the native server acknowledges the pings with which grpc-go estimates the bandwidth."""
 
 from kvstore.rpc.http2.connection import BANDWIDTH_PING
-from kvstore.rpc.server import session
+from kvstore.rpc.server import ping_ack
 from tests.kvstore.rpc.raw import DATA, PING, Socket, call, frame, headers, message
 
 
@@ -19,7 +19,7 @@ async def test_bandwidth_probe_is_acknowledged_after_later_pings(raw):
 
 
 async def test_bandwidth_probe_is_acknowledged_when_a_response_is_blocked_by_flow_control(raw, monkeypatch):
-    monkeypatch.setattr(session, "PING_ACK_DELAY_SECONDS", 3600)
+    monkeypatch.setattr(ping_ack, "PING_ACK_DELAY_SECONDS", 3600)
     async with await Socket.open((await raw()).port) as peer:
         peer.send(frame(PING, 0, 0, BANDWIDTH_PING), headers(1))
         body = message(bytes(70_000))

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.errors import KvError, retry_after
-from kvstore.rpc.server import rate_limits, slow_reading
+from kvstore.rpc.server import postponed_calls, rate_limits, slow_reading
 from kvstore.rpc.server.local import LocalCall, Origin
 from kvstore.rpc.server.rate_limits import PROMPT_REFUSALS, Limit, RateLimiter, Sender
 from kvstore.rpc.server.slow_reading import SlowReader, Turns
@@ -35,7 +35,7 @@ class Limited:
 
     def send(self, count: int, peer: str = "loud", seconds: float | None = None) -> tuple[int, list[Any]]:
         """Submit `count` calls. Return the number of admitted calls, and the list of calls that were not admitted."""
-        calls: list[Any] = [LocalCall(b"request", Origin(peer=peer, seconds=seconds)) for _ in range(count)]
+        calls: list[Any] = [LocalCall(b"request", Origin(peer=peer, timeout=seconds)) for _ in range(count)]
         for call in calls:
             call.slow_down = Mock()
         admitted = self.limiter.admit("/method", calls, self.later.extend)
@@ -79,8 +79,8 @@ async def test_a_delayed_refusal_comes_before_the_deadline(monkeypatch: pytest.M
 async def test_calls_of_a_flooding_client_are_held_and_batched_with_other_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rate_limits, "POSTPONE_SECONDS", 3600)
-    monkeypatch.setattr(rate_limits, "POSTPONED_MAX", 3)
+    monkeypatch.setattr(postponed_calls, "POSTPONE_SECONDS", 3600)
+    monkeypatch.setattr(postponed_calls, "POSTPONED_MAX", 3)
     limited = Limited()
     limited.send(RATE + PROMPT_REFUSALS + 1)
     limited.now += 1

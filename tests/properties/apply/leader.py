@@ -91,7 +91,7 @@ class Leader:
 
     def _origin(self, seconds: float, key: str = "") -> Origin:
         metadata = {"token": self.token, IDEMPOTENCY_KEY: key}
-        return Origin({name: text for name, text in metadata.items() if text}, seconds=seconds)
+        return Origin({name: text for name, text in metadata.items() if text}, timeout=seconds)
 
     async def call(self, path: str, request: bytes, seconds: float = 60, key: str = "") -> bytes:
         """Make a unary call and return the encoded response. Raise KvError on failure."""

@@ -48,6 +48,7 @@ class LocalServer(RpcServer):
     """An RPC server that only callers in this process can reach."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.counts = Counts()
         self.local = LocalMethods(self.counts)
 

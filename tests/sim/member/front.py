@@ -11,7 +11,7 @@ from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.rpc.server.base import Call, CallHandler, Stream, StreamHandler, StreamHandlerFactory
-from kvstore.rpc.server.gate import Gate, Rules
+from kvstore.rpc.server.gate import Gate, Rules, StreamAdmission
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.local import LocalMethods
 from raft.testing.loop import SECOND, Process
@@ -327,6 +327,7 @@ class SimRpc(RpcServer):
     """The simulated RPC server of one process of a member."""
 
     def __init__(self, env: Environment) -> None:
+        super().__init__()
         self.factories: dict[str, StreamHandlerFactory] = {}
         self.local = LocalMethods()  # stays unused: the simulation takes no locks
         self._env = env
@@ -338,7 +339,7 @@ class SimRpc(RpcServer):
         self._calls[method] = handler
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
-        self.factories[method] = self._gate(method).opening(factory)
+        self.factories[method] = StreamAdmission(self._gate(method), factory).open
 
     def _gate(self, method: str) -> Gate:
         """Return a gate that checks nothing but the member's fitness."""

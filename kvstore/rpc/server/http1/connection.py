@@ -3,7 +3,13 @@
 The number of connections is limited, and each connection within that limit holds a slot (slots.py). A partly received
 request head counts against the memory budget for uploads.
 
-Two attributes come from uvicorn: `conn` is the h11 parser, and `cycle` is the current request with its response.
+Attributes that are not defined here come from uvicorn:
+
+    conn                      the h11 parser, with the states of both sides
+    cycle, scope              the current request with its response, and its ASGI scope
+    app, app_state            the ASGI application, and the state that each request passes to it
+    flow                      whether reading or writing is paused
+    timeout_keep_alive_task   the timer that closes an idle connection
 """
 
 import asyncio
@@ -17,11 +23,11 @@ from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.rpc.certificate_policy import Admission
-from kvstore.rpc.server.http1.slots import Slots, Stall
+from kvstore.rpc.server.http1.slots import ClientWait, Slots, Stall
 from kvstore.rpc.server.http1.writing import WRITE_CHUNK, CoalescingTransport, write_chunk
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
 
-INVALID: Final = (
+BAD_REQUEST_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"
     b"Invalid HTTP request received."
 )
@@ -29,6 +35,11 @@ INVALID: Final = (
 
 @final
 class Connection(H11Protocol):
+    """A connection from its admission until it closes or is upgraded to a WebSocket.
+
+    Slots polls it through `waits_for`, `stall`, `liveness` and `is_serving_get`, to choose connections to evict.
+    """
+
     def __init__(
         self,
         slots: Slots,
@@ -41,9 +52,9 @@ class Connection(H11Protocol):
         super().__init__(config, state, {}, loop)  # the dictionary becomes `app_state`
         self._slots = slots
         self._uploads = uploads
-        self._admission = admission
-        self.stall = Stall()
-        self.liveness: TcpLiveness
+        self._certificate_policy = admission
+        self.stall = Stall()  # how long `waits_for` has stayed the same
+        self.liveness: TcpLiveness  # whether the client's machine is reachable; set by `connection_made`
         self._partial_head: Backlog  # counts a partly received request head against the upload budget
         self._received_bytes = 0
         self._address_check: asyncio.Task[None] | None = None
@@ -54,18 +65,23 @@ class Connection(H11Protocol):
         self._partial_head = Backlog(self._uploads, transport.abort)
         super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
         self.app_state[WRITE_CHUNK] = partial(write_chunk, self.transport, self.flow)
+        self._admit(transport)
 
-        if self._admission is not None and not self._admission.admits(transport):
+    def _admit(self, transport: asyncio.Transport) -> None:
+        """Check the client's certificate, and take a slot. The connection is closed if either fails."""
+        policy = self._certificate_policy
+        if policy is not None and not policy.admits(transport):
             transport.abort()
             return
-        if not self._slots.admit(self, may_overflow=True):
-            return
 
+        if not self._slots.admit(self, may_overflow=True):
+            return  # Slots has responded with 503 and closed the connection
         if self._slots.is_overflow(self):
             self.app = self._serve_overflow
-        if self._admission is not None and self._admission.of_its_address:
+
+        if policy is not None and policy.checks_address:
             transport.pause_reading()
-            self._address_check = self.loop.create_task(self._check_address(self._admission))
+            self._address_check = self.loop.create_task(self._check_address(policy))
 
     @property
     def is_serving_get(self) -> bool:
@@ -86,9 +102,9 @@ class Connection(H11Protocol):
         self.cycle.disconnected = True  # keeps uvicorn from sending a response of its own
         self.transport.close()
 
-    async def _check_address(self, admission: Admission) -> None:
+    async def _check_address(self, policy: Admission) -> None:
         """Resume reading if the certificate names the address that the client connects from, or else disconnect."""
-        if not await admission.admits_address(self.transport):
+        if not await policy.admits_address(self.transport):
             self.transport.abort()
         elif not self.transport.is_closing():
             self.transport.resume_reading()
@@ -117,7 +133,7 @@ class Connection(H11Protocol):
         if self.cycle is not None:
             self.cycle.disconnected = True
         if self.conn.our_state in (IDLE, SEND_RESPONSE):
-            self.transport.write(INVALID)
+            self.transport.write(BAD_REQUEST_RESPONSE)
         self.transport.close()
 
     def handle_websocket_upgrade(self, event: Request) -> None:
@@ -125,15 +141,15 @@ class Connection(H11Protocol):
         self._slots.release(self)  # a WebSocket takes over the connection's slot
         super().handle_websocket_upgrade(event)
 
-    def waits_for(self) -> object:
-        """Return a value that changes when the client makes progress, or None if the server is not waiting for it."""
+    def waits_for(self) -> ClientWait | None:
+        """Return what the server is waiting for the client to do, or None if it is not waiting for the client."""
         if self.transport.is_closing() or self.flow.write_paused:
-            return "a reader", self.transport.get_write_buffer_size()
+            return ClientWait(client_must="read", byte_count=self.transport.get_write_buffer_size())
         if self.timeout_keep_alive_task is not None:
             return None  # the connection is idle, and uvicorn's timer will close it
 
         # A body that continues after the response has begun is a request stream, which the client may pause.
         is_body_due = self.conn.their_state is SEND_BODY and not self.cycle.response_started
         if self.conn.their_state is IDLE or is_body_due:
-            return "a request", self._received_bytes
+            return ClientWait(client_must="send", byte_count=self._received_bytes)
         return None  # the connection waits for the application, not for the client

@@ -13,7 +13,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol, final
+from typing import Final, Literal, NamedTuple, Protocol, final
 
 from kvstore.common.descriptors import Callers, ceiling, http1_ceiling
 from kvstore.errors import Code
@@ -44,16 +44,23 @@ class Http1Limits:
     websocket_bytes_max: int = 4 * 1024 * 1024  # the size limit of one WebSocket message
 
 
+class ClientWait(NamedTuple):
+    """What the server is waiting for a client to do. Any change between two polls is progress."""
+
+    client_must: Literal["read", "send"]
+    byte_count: int  # the bytes that it has yet to read, or that it has sent
+
+
 @final
 class Stall:
     """Measures how long a connection has been waiting for the client without progress."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
-        self._progress: object = None
+        self._progress: ClientWait | None = None
         self._since = 0.0
 
-    def poll(self, progress: object, now: float) -> None:
+    def poll(self, progress: ClientWait | None, now: float) -> None:
         """`progress` is the result of the connection's `waits_for`."""
         if progress != self._progress:
             self._progress = progress
@@ -71,8 +78,8 @@ class Occupant(Protocol):
     @property
     def is_serving_get(self) -> bool: ...
 
-    def waits_for(self) -> object:
-        """Return a value that changes when the client makes progress, or None if the server is not waiting for it."""
+    def waits_for(self) -> ClientWait | None:
+        """Return what the server is waiting for the client to do, or None if it is not waiting for the client."""
 
     def shutdown(self) -> None:
         """Close the connection when its current response is complete."""

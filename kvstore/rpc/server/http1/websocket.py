@@ -11,13 +11,18 @@ from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
-from kvstore.rpc.server.http1.connection import INVALID
-from kvstore.rpc.server.http1.slots import Slots, Stall
+from kvstore.rpc.server.http1.connection import BAD_REQUEST_RESPONSE
+from kvstore.rpc.server.http1.slots import ClientWait, Slots, Stall
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
 
 
 @final
 class WebSocket(WSProtocol):
+    """A connection after its upgrade. `buffer`, `writable` and `handshake_complete` come from uvicorn.
+
+    Slots polls it through `waits_for`, `stall`, `liveness` and `is_serving_get`, to choose connections to evict.
+    """
+
     is_serving_get = False
 
     def __init__(
@@ -28,8 +33,8 @@ class WebSocket(WSProtocol):
         self._upload = Backlog(uploads, self._drop_upload)
         self._is_stopping = False
         self._is_finished = False  # whether the application has closed the WebSocket
-        self.stall = Stall()
-        self.liveness: TcpLiveness
+        self.stall = Stall()  # how long `waits_for` has stayed the same
+        self.liveness: TcpLiveness  # whether the client's machine is reachable; set by `connection_made`
 
     def connection_made(self, transport: Any) -> None:
         """`transport` is the CoalescingTransport of the connection that was upgraded."""
@@ -63,7 +68,7 @@ class WebSocket(WSProtocol):
         try:
             super().data_received(data)
         except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
-            self.transport.write(INVALID)
+            self.transport.write(BAD_REQUEST_RESPONSE)
             self.transport.close()
 
         # Charge the incomplete message to the upload budget. Skip this if its length is unchanged, so that a pong
@@ -80,8 +85,8 @@ class WebSocket(WSProtocol):
         self._slots.release(self)
         super().connection_lost(exc)
 
-    def waits_for(self) -> object:
-        """Return a value that changes when the client reads, or None if the server is not waiting for it to read."""
+    def waits_for(self) -> ClientWait | None:
+        """Return what the server is waiting for the client to do, or None if it is not waiting for the client."""
         if self.writable.is_set() and not self.transport.is_closing():
             return None
-        return "a reader", self.transport.get_write_buffer_size()
+        return ClientWait(client_must="read", byte_count=self.transport.get_write_buffer_size())

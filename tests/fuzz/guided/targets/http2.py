@@ -140,7 +140,7 @@ async def _serve(reads: list[bytes]) -> bytes:
     server = NativeServer(_options(responses=responses, uploads=uploads))
     server.add_calls("/s/Call", _echo)
     server.add_stream("/s/Chat", partial(Responder, bytes))
-    server._server.add_generic_rpc_handlers((server._unknown,))
+    server._server.add_generic_rpc_handlers((server._fallback,))
     written = await Wire(ServerSession(server._shared)).exchange(reads)
     assert (server._shared.calls_open, responses.used, uploads.used) == (0, 0, 0)
     return written
