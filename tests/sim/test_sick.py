@@ -15,6 +15,8 @@ QUICK = (
     "hung_apply_at_leader",
     "slow_fsync_at_leader",
     "all_disks_are_slow",
+    "handover_fails_no_write",
+    "leader_renews_leases_slowly",
     "only_member_has_a_hung_fsync",
     "leader_computes_a_large_entry",
 )

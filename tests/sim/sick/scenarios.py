@@ -128,7 +128,7 @@ def leader_is_overloaded(world: World, stack: ExitStack) -> None:
 
 def leader_renews_leases_slowly(world: World, stack: ExitStack) -> None:
     """An overloaded leader needs more than an election timeout for the keep-alives that followers forward."""
-    methods = leader_of(world).server.calls.methods
+    methods = leader_of(world).server.leader_calls.methods
     renew = methods[KEEP_ALIVE_LEASES]
 
     async def renew_slowly(request: bytes) -> bytes:
