@@ -240,6 +240,7 @@ class KvServer:
             self.identity.boot,
             request_bytes_max=self.config.max_request_bytes,
             timeout=self.config.request_timeout,
+            now=self.now,
             term=lambda: self.node.term,
             unapplied=lambda: self.node.last_index - self.store.applied_index,
             stamp=self.clocks.stamp,
@@ -543,6 +544,7 @@ class KvServer:
         self.on_results()
 
     def applied(self, index: int, term: int) -> None:
+        self._batcher.applied(term)
         self.leases.applied_term = term
         self.housekeeper.visible()
         self.quota.applied()
@@ -553,6 +555,7 @@ class KvServer:
         self.members()
         last_own_request = self.store.seen.get(self.member_id, (0, 0))  # its (boot, sequence)
         self._batcher.fail_skipped(last_own_request)
+        self._batcher.applied(self.store.applied_term)
 
     # Called by the node
 

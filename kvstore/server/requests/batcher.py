@@ -9,9 +9,10 @@ that followers have forwarded. So batches grow with the load, and neither a sing
     follower  receive() ---> [ forwarded ] ------^   take(not leading): one Forward to the leader
 
 A request is applied at most once (Raft thesis 6.3), because (member, boot, sequence) identifies it, and apply skips a
-request that it has seen. So when a new term begins, all requests without a response are proposed again, in their order:
-the former leader may have lost them. Within a term, a lost request is not repeated, and times out with an unknown
-outcome. A client's own repeat is a new request, which apply recognises by its idempotency key.
+request that it has seen. A leader that hands over drops the requests on their way to it, so a follower sends its recent
+requests again in a new term. Any other lost request gets a timeout at its deadline, or "leader changed" once an entry
+of a newer term has been applied. Both errors mean that the outcome is unknown. A client's own repeat is a new request,
+which apply recognises by its idempotency key.
 
 The number and size of queued requests are limited. A request that is refused here has certainly not been proposed. The
 batcher does no I/O: it receives the time as an argument and responds through callbacks.
@@ -25,7 +26,7 @@ import structlog
 
 from kvstore.common.failpoints import fail
 from kvstore.common.histogram import REQUESTS, Histogram
-from kvstore.errors import REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import LEADER_CHANGED, REQUEST_TOO_LARGE, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import Result
@@ -47,8 +48,11 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # maximum queued bytes, counted sep
 FORWARDED_REQUESTS_MAX: Final = 20_000  # maximum number of forwarded requests in the queue
 # Allowance on top of the request size limit, so that adding an idempotency tag never makes a request too large.
 IDEMPOTENCY_TAG_BYTES_MAX: Final = 150
+NOT_TAKEN: Final = -1  # in place of a term: the node has not taken the request yet
 NO_TIME: Final = 0  # the time of a batch that is not a log entry
 DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which deadlines are checked
+# An older request is not sent to a new leader. Its caller may have gone on at another member, and would be surprised.
+RESEND_SECONDS: Final = 2.0
 TOO_DEEP: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: the request is nested too deeply; up to 48 levels of txns are supported"
 )
@@ -70,13 +74,14 @@ class _Arrival:
 class _PendingRequest:
     """A request from its arrival until its response."""
 
-    __slots__ = ("arrival", "data", "done", "sequence")
+    __slots__ = ("arrival", "data", "done", "sequence", "term")
 
     def __init__(self, sequence: int, data: bytes, done: Callable[[Result], None], arrival: _Arrival) -> None:
         self.sequence = sequence
         self.data = data  # encoded Request
         self.done = done
         self.arrival = arrival
+        self.term = NOT_TAKEN  # the term in which the Raft node took the request
 
 
 @final
@@ -90,6 +95,7 @@ class Batcher(ProposalSource):
         *,
         request_bytes_max: int,
         timeout: float,
+        now: Callable[[], float],
         term: Callable[[], Term],
         unapplied: Callable[[], int],
         stamp: Callable[[], int],
@@ -110,6 +116,7 @@ class Batcher(ProposalSource):
         self._request_prefix = encode_head(member_id, boot)  # the encoded fields that all our requests share
         self._request_bytes_max = request_bytes_max
         self._timeout = timeout
+        self._now = now
         self._term = term
         self._unapplied = unapplied
         self._stamp = stamp
@@ -130,7 +137,8 @@ class Batcher(ProposalSource):
         self._taken_forwarded: list[bytes] = []
         self._is_lingering = False  # whether the last `take` held the requests back to wait for more
         self._leading = False  # whether this member was the leader at the last `take`
-        self._proposed_term = 0  # the term in which our pending requests were proposed, unless they are still queued
+        self._applied_term = 0
+        self._forward_term: Term | None = None  # the term of our last Forward, until a new term has begun
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
 
@@ -214,8 +222,8 @@ class Batcher(ProposalSource):
             if not self.may_begin():
                 return []
             self.may_begin = None
-        if self._pending and self._term() != self._proposed_term:
-            self._requeue_pending()
+        if self._forward_term is not None and self._forward_term != self._term():
+            self._resend_recent()
 
         batches = self._next_batch(bytes_max, leading)
         # Refuse requests that are nested too deeply. Protobuf parses only 100 levels, and the batch adds some. An entry
@@ -229,12 +237,6 @@ class Batcher(ProposalSource):
             self._put_back()
             batches = self._next_batch(bytes_max, leading)
         return batches
-
-    def _requeue_pending(self) -> None:
-        """Queue all requests without a response for the leader of a new term."""
-        self._proposed_term = self._term()
-        self._own_queue = deque(self._pending.values())
-        self._own_bytes = sum([len(pending.data) for pending in self._own_queue])
 
     def _next_batch(self, bytes_max: int, leading: bool) -> list[bytes]:
         """Return the next batch as a list of one item, or an empty list if no batch is due."""
@@ -266,6 +268,7 @@ class Batcher(ProposalSource):
 
     def _make_forward(self, bytes_max: int) -> list[bytes]:
         """Encode the batch that a follower forwards. It has no time, since the leader stamps the entry."""
+        self._forward_term = self._term()
         requests: list[bytes] = []
         self._take_own(requests, bytes_max, ENTRY_REQUESTS_MAX)
         self._drop_forwarded()
@@ -296,6 +299,7 @@ class Batcher(ProposalSource):
 
     def _take_own(self, requests: list[bytes], bytes_max: int, count_max: int) -> int:
         """Move our own requests to `requests`, and return their size. The first request may exceed `bytes_max`."""
+        term = self._term()
         size = 0
         while self._own_queue and len(requests) < count_max:
             if requests and size + len(self._own_queue[0].data) > bytes_max:
@@ -304,6 +308,7 @@ class Batcher(ProposalSource):
             self._own_bytes -= len(pending.data)
             if pending.sequence not in self._pending:
                 continue  # the request has its response or has timed out, so it must not be proposed
+            pending.term = term
             size += len(pending.data)
             requests.append(pending.data)
             self._taken_own.append(pending)
@@ -346,15 +351,26 @@ class Batcher(ProposalSource):
         self._put_back()
 
     def _put_back(self) -> None:
-        # The requests go to the front of the queue, so that one caller's requests keep their order.
-        for pending in reversed(self._taken_own):
-            self._own_queue.appendleft(pending)
-            self._own_bytes += len(pending.data)
+        self._requeue(self._taken_own)
         for request in reversed(self._taken_forwarded):
             self._forwarded.appendleft(request)
             self._forwarded_bytes += len(request)
         self._taken_own = []
         self._taken_forwarded = []
+
+    def _resend_recent(self) -> None:
+        """Queue the recent requests again that were forwarded to the former leader and have no response."""
+        unanswered = [pending for pending in self._pending.values() if pending.term == self._forward_term]
+        oldest = self._now() - RESEND_SECONDS
+        self._requeue([pending for pending in unanswered if pending.arrival.time >= oldest])
+        self._forward_term = None
+
+    def _requeue(self, requests: list[_PendingRequest]) -> None:
+        """The requests go to the front of the queue, since apply would skip them after a later request."""
+        for pending in reversed(requests):
+            pending.term = NOT_TAKEN
+            self._own_queue.appendleft(pending)
+            self._own_bytes += len(pending.data)
 
     def _forwarded_fits(self, size: int) -> bool:
         return (
@@ -364,7 +380,7 @@ class Batcher(ProposalSource):
         )
 
     def _drop_forwarded(self) -> None:
-        """Drop the forwarded requests after a loss of leadership. Their members send them to the next leader."""
+        """Drop the forwarded requests after a loss of leadership. Only their own members may send them again."""
         self._forwarded.clear()
         self._forwarded_bytes = 0
 
@@ -393,6 +409,17 @@ class Batcher(ProposalSource):
             # A follower always pipelines, since it forwards without waiting for its earlier requests.
             is_pipelining = not self._leading or in_flight_max(self._round_trip()) > 1
             self._linger.answered(len(results), self._queued_count, is_pipelining)
+
+    def applied(self, term: Term) -> None:
+        """Record that an entry of `term` has been applied, and fail the requests that were taken in an earlier term.
+
+        The results of all earlier entries must have been reported.
+        """
+        if term <= self._applied_term:
+            return
+        self._applied_term = term
+        lost = [pending for pending in self._pending.values() if NOT_TAKEN < pending.term < term]
+        self._fail(lost, LEADER_CHANGED)
 
     def fail_skipped(self, last_in_snapshot: tuple[int, int]) -> None:
         """Fail our requests whose log entries were skipped by installing a snapshot.

@@ -48,6 +48,7 @@ class World:
 
     def __init__(self, request_bytes_max: int = 1000) -> None:
         self.term = 1
+        self.now = 0.0
         self.unapplied = 0
         self.time = 100
         self.round_trip = 0.0
@@ -57,6 +58,7 @@ class World:
             BOOT,
             request_bytes_max=request_bytes_max,
             timeout=7.0,
+            now=lambda: self.now,
             term=lambda: self.term,
             unapplied=lambda: self.unapplied,
             stamp=self._stamp,
@@ -174,7 +176,18 @@ def test_requests_returned_by_raft_are_resent_first_and_in_order(world: World) -
     data = world.batcher.take(LIMIT, True)
     world.add(b"c")
     world.batcher.returned(data, NotLeader("lost it"))
+    world.term = 2
     assert keys(world.take(leading=False)) == [b"a", b"b", b"c"]
+    world.batcher.applied(2)  # the requests were last sent in term 2, so they do not fail with term 1
+    assert world.caller.answers == {}
+
+
+def test_requests_returned_by_raft_survive_a_term_change(world: World) -> None:
+    world.add(b"a")
+    world.batcher.returned(world.batcher.take(LIMIT, True), NotLeader("lost it"))
+    world.batcher.applied(2)
+    assert world.caller.answers == {}
+    assert keys(world.take()) == [b"a"]
 
 
 def test_leader_merges_forwarded_requests_with_its_own(world: World) -> None:
@@ -354,20 +367,41 @@ def test_a_request_that_timed_out_in_the_queue_is_never_proposed(world: World) -
     assert keys(world.take()) == [b"b"]
 
 
+def test_requests_of_an_older_term_fail_once_an_entry_of_a_newer_term_is_applied(world: World) -> None:
+    world.add(b"old")
+    world.take(leading=False)
+    world.add(b"waiting")
+    world.term = 2
+    world.add(b"new")
+    world.batcher.applied(1)
+    assert world.caller.answers == {}
+    world.batcher.applied(2)
+    assert world.caller.answers == {b"old": errors.LEADER_CHANGED}
+    assert keys(world.take()) == [b"waiting", b"new"]
+
+
 @pytest.mark.parametrize("leading", [True, False])
-def test_unanswered_requests_are_proposed_again_in_a_new_term_with_their_identity(world: World, leading: bool) -> None:
-    world.add(b"timed out")
-    world.add(b"answered", b"lost", now=5.0)
+def test_follower_sends_only_its_recent_unanswered_requests_again_in_a_new_term(world: World, leading: bool) -> None:
+    world.add(b"old")
+    world.now = 3.0
+    world.add(b"answered", b"lost", now=world.now)
     first = world.take(leading=False)
-    world.batcher.expire(7.5)
     world.batcher.results([(2, AppliedResult(2, b""))])
-    world.add(b"waiting", now=8.0)
+    world.add(b"waiting", now=world.now)
     world.term = 2
     second = world.take(leading)
     assert keys(second) == [b"lost", b"waiting"]
     assert second.requests[0] == first.requests[2]
     assert world.take(leading) is None
-    assert set(world.caller.answers) == {b"timed out", b"answered"}
+    world.batcher.applied(2)
+    assert set(world.caller.answers) == {b"old", b"answered"}
+
+
+def test_former_leader_does_not_propose_its_decisions_again(world: World) -> None:
+    world.add(b"decision")
+    world.take(leading=True)
+    world.term = 2
+    assert world.take(leading=False) is None
 
 
 def test_requests_covered_by_a_snapshot_time_out_and_the_others_keep_waiting(world: World) -> None:

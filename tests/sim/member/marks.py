@@ -16,6 +16,7 @@ MARKS: Final = {
     "unknown_not_done": "... or did not",
     "repeated": "a request stood in the log twice and took effect once",
     "key_repeated": "a client's repeat was recognised by its idempotency key",
+    "leader_changed": "a request was answered: leader changed",
     "timed_out": "... or: timed out",
     "refused_in_apply": "a request that passed validation was refused by apply",
     "batched": "an entry held several requests",

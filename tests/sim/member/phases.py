@@ -19,8 +19,13 @@ from structlog.testing import capture_logs
 from structlog.typing import EventDict
 
 from kvstore.backup.etcd.ttls import has_ttls
+<<<<<<< ours
 from kvstore.errors import COMPACTED, FUTURE_REVISION, TIMEOUT, KvError
 from kvstore.mvcc import deletes, deletion_writer
+=======
+from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
+from kvstore.mvcc import deletes
+>>>>>>> theirs
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
@@ -352,6 +357,7 @@ class Phases:
 def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) -> None:
     """Set the coverage marks that can only be derived from the complete history."""
     errors = {
+        LEADER_CHANGED: "leader_changed",
         TIMEOUT: "timed_out",
         COMPACTED: "read_compacted",
         FUTURE_REVISION: "read_future",

@@ -48,14 +48,20 @@ RARE: Final = {
     "lost to a leader": Known(
         "A write forwarded to a leader that becomes unreachable and is replaced",
         "Returns `request timed out, possibly due to previous leader failure` after the full timeout",
-        "Sends it to the new leader, and succeeds",
-        fits=lambda seen: seen.etcd.endswith("previous leader failure") and seen.ours.startswith("PutResponse"),
+        "Succeeds if a new leader comes within two seconds; otherwise returns `leader changed`, an unknown outcome",
+        fits=lambda seen: (
+            seen.etcd.endswith("previous leader failure")
+            and (seen.ours.startswith("PutResponse") or seen.ours.endswith("leader changed"))
+        ),
     ),
     "late leader": Known(
         "A write on a member whose leader has crashed, if a new one is elected in time",
         "Returns `request timed out, possibly due to connection lost`",
-        "Waits for the new leader and succeeds",
-        fits=lambda seen: seen.etcd.endswith("possibly due to connection lost") and seen.ours.startswith("PutResponse"),
+        "Waits for the new leader and succeeds, or returns `leader changed` if it was already forwarded",
+        fits=lambda seen: (
+            seen.etcd.endswith("possibly due to connection lost")
+            and (seen.ours.startswith("PutResponse") or seen.ours.endswith("leader changed"))
+        ),
     ),
     "removed": Known(
         "Calls waiting on a member that is removed",
