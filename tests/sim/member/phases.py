@@ -19,13 +19,8 @@ from structlog.testing import capture_logs
 from structlog.typing import EventDict
 
 from kvstore.backup.etcd.ttls import has_ttls
-<<<<<<< ours
-from kvstore.errors import COMPACTED, FUTURE_REVISION, TIMEOUT, KvError
-from kvstore.mvcc import deletes, deletion_writer
-=======
 from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
-from kvstore.mvcc import deletes
->>>>>>> theirs
+from kvstore.mvcc import deletes, deletion_writer
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
