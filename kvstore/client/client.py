@@ -108,7 +108,7 @@ class Client(
         self._connect_again: Callable[[], Client] | None = None
         if make_channel is None:
             self._connect_again = partial(_second_client, settings, self._membership)
-            self._pool.connect_hooks.append(self._membership.wake)
+            self._pool.connections.on_connect = self._membership.schedule_poll
 
     async def __aenter__(self) -> Self:
         return self
@@ -118,18 +118,13 @@ class Client(
     ) -> None:
         await self.close()
 
-    def _following(self, membership: Membership) -> Self:
-        """Take over what another client with the same endpoints knows about the members."""
-        self._membership.copy_from(membership)
-        return self
-
     async def close(self) -> None:
         """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""
         self._pool.is_closed = True
         self._membership.close()
         await self._watches.close()
         await self._leases.close()
-        await self._pool.close()
+        await self._pool.connections.close()
 
     @cached_property
     def auth(self) -> "AuthCalls":
@@ -162,4 +157,5 @@ def _second_client(settings: ConnectionSettings, membership: Membership) -> Clie
         password=settings.password,
         token_file=settings.token_file,
     )
-    return client._following(membership)
+    client._membership.copy_from(membership)
+    return client

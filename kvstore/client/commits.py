@@ -52,7 +52,7 @@ async def commit(
     if isinstance(transaction, KeysTxnRequest) and keeps_ttl(transaction):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
 
-    send: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
+    send: Callable[..., Any] = partial(calls.mutate, own_key=idempotency_key)
     if ops.reads_only(transaction):
         send = calls.read  # a read is safe to retry without an idempotency key
 
@@ -76,7 +76,7 @@ async def _submit_with_transaction(
             task.ClearField("id")  # the cluster then chooses the id
 
     with tracing.sending(request, calls, has_idempotency_key=idempotency_key is not None):
-        response = await calls.mutate(lambda e: e.tasks.Submit, request, timeout, key=idempotency_key)
+        response = await calls.mutate(lambda e: e.tasks.Submit, request, timeout, idempotency_key)
 
     has_succeeded = response.txn.succeeded or response.keys_txn.succeeded  # only one of the two fields is set
     if has_succeeded and response.duplicates:

@@ -10,9 +10,7 @@ A consumer is a worker on the group's task queue (inbox.py).
 
 import asyncio
 import time
-from collections import deque
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Final, Self, final
@@ -20,17 +18,11 @@ from typing import Final, Self, final
 from kvstore.client import txn
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import (
-    ClientError,
-    DataLoss,
-    Overloaded,
-    ResponseDropped,
-    StaleAttempt,
-    Unavailable,
-)
+from kvstore.client.errors import StaleAttempt, Unavailable
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import Logger, warn
-from kvstore.client.tasks import TaskCalls
+from kvstore.client.logs import warn
+from kvstore.client.tasks import Completed, TaskCalls
+from kvstore.client.topics.acks import AckBatcher, RecentAcks
 from kvstore.client.topics.dead_letters import DeadLetter, dead_letters
 from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_failure, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
@@ -55,15 +47,8 @@ __all__ = [
     "subscription_request",
 ]
 
-log = Logger(__name__)
-
-QUEUE: Final = SUBSCRIPTION_QUEUE
 REMEMBERED_SECONDS: Final = 60.0  # how long the cluster recognizes a repeated `done`
 RETRY_SECONDS: Final = 0.2
-REFUSED_SECONDS: Final = 1.0  # the pause before a failed batch of acknowledgements is sent again
-ACKS_MAX: Final = 500  # the most acknowledgements in one request
-REMEMBERED_MAX: Final = 10_000  # how many calls of `done` are kept to recognise a repeat
-
 
 Parked = DeadLetter  # the former name
 parked = dead_letters  # the former name
@@ -99,12 +84,10 @@ class Consumer:
         self._tasks = task_calls
         self._request = request
         self._timeout = timeout  # seconds to wait when entering and exiting
-        self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
-        self._unsent_acks: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
-        self._ack_sender: asyncio.Task[None] | None = None
-        # These two let the consumer warn of a `done` or a `failed` for a message that is already acknowledged.
-        self._done_digests: deque[int] = deque(maxlen=REMEMBERED_MAX)
-        self._sent_ack_tokens: deque[int] = deque(maxlen=REMEMBERED_MAX)
+        queue = SUBSCRIPTION_QUEUE + request.subscription.name
+        self._inbox = Inbox(client, task_calls, queue, prefetch, ttl, on_gap)
+        self._recent_acks = RecentAcks()
+        self._ack_batcher = AckBatcher(task_calls, self._inbox, self._recent_acks)
         self._spans = ConsumerSpans("messaging.consumer.group.name", request.subscription.name)
 
     async def __aenter__(self) -> Self:
@@ -119,10 +102,7 @@ class Consumer:
     ) -> None:
         """Send pending acknowledgements, and return the other messages to the group."""
         self._spans.close(error)
-        if self._ack_sender is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._timeout):
-                    await self._ack_sender
+        await self._ack_batcher.close(self._timeout)
         await self._inbox.close(failure_of(error))
         if error is None:
             self._inbox.raise_background_error()
@@ -145,10 +125,10 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # Send pending acknowledgements before delivering this message. Otherwise, if this message crashes the process,
-        # the cluster could blame the crash on messages that were already handled.
-        if self._ack_sender is not None and self._inbox.is_start_stored:
-            await asyncio.wait([self._ack_sender])
+        # If the cluster has recorded that this message's handling starts, it counts a crash as a failed attempt. Send
+        # the pending acknowledgements first, so that it does not blame the crash on messages that were handled.
+        if self._inbox.is_start_stored:
+            await self._ack_batcher.flush()
         return message
 
     async def done(
@@ -170,38 +150,46 @@ class Consumer:
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
         encoded_writes = [operation.SerializeToString() for operation in (*writes, *tasks)]
-        # The digest distinguishes an exact repeat of this call from a second `done` with different writes.
-        digest = hash((message.token, *encoded_writes))
         was_assigned = self.has(message)
 
-        failures = 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
+        is_committed = await self._complete_with_retries(message, complete, has_writes=bool(encoded_writes))
+        if is_committed:
+            self._inbox.forget(message.token)
+            self._remember_done(message, encoded_writes, is_repeat=not was_assigned)
+        return is_committed
+
+    async def _complete_with_retries(
+        self, message: Message, complete: Callable[[], Awaitable[Completed]], *, has_writes: bool
+    ) -> bool:
+        """Call `complete`, which is idempotent, until the cluster responds. Returns whether it has committed."""
+        failures = 0
         uncertain_since: float | None = None  # the start time of the first request whose response was lost
         while True:
             began = time.monotonic()
             try:
                 outcome = await self._inbox.await_acknowledgement([message.token], retry_rate_limited(complete))
-                break
+                return outcome.completed
             except StaleAttempt:  # the message is no longer assigned to this consumer
                 self._inbox.forget(message.token)
-                if encoded_writes and _may_be_forgotten(uncertain_since):
+                if has_writes and _may_be_forgotten(uncertain_since):
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
-            except Unavailable as error:  # the outcome is unknown, and retrying is idempotent
+            except Unavailable as error:
                 self._inbox.raise_if_client_closed()
                 if error.outcome_unknown and uncertain_since is None:
                     uncertain_since = began
                 failures = count_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
 
-        if outcome.completed:
-            self._inbox.forget(message.token)
-            self._sent_ack_tokens.append(message.token)
-            if was_assigned:
-                self._done_digests.append(digest)
-            elif encoded_writes and digest not in self._done_digests:
-                warn(ALREADY_DONE)
-        return outcome.completed
+    def _remember_done(self, message: Message, encoded_writes: list[bytes], *, is_repeat: bool) -> None:
+        """Record a successful `done`. Warn if it repeats one with other writes, which the cluster has then ignored."""
+        self._recent_acks.tokens.append(message.token)
+        digest = hash((message.token, *encoded_writes))
+        if not is_repeat:
+            self._recent_acks.done_digests.append(digest)
+        elif encoded_writes and digest not in self._recent_acks.done_digests:
+            warn(ALREADY_DONE)
 
     async def ack(self, message: Message) -> None:
         """Acknowledge a message without writes and without waiting for the cluster. Acknowledgements are batched.
@@ -211,30 +199,7 @@ class Consumer:
         """
         self._inbox.raise_background_error()
         self._inbox.mark_handled(message.token)
-        self._unsent_acks.append((message.task, message.token))
-        if self._ack_sender is None:
-            self._ack_sender = asyncio.create_task(self._send_acks())
-
-    async def _send_acks(self) -> None:
-        try:
-            while batch := self._unsent_acks[:ACKS_MAX]:
-                try:
-                    complete = partial(self._tasks.complete_many, batch)
-                    await self._inbox.await_acknowledgement([token for _, token in batch], retry_rate_limited(complete))
-                except (Unavailable, Overloaded, ResponseDropped, DataLoss) as error:
-                    self._inbox.raise_if_client_closed()
-                    log.warning("could not acknowledge messages; retrying", reason=error.message)
-                    await asyncio.sleep(REFUSED_SECONDS)
-                    continue
-                del self._unsent_acks[: len(batch)]
-                for _, token in batch:
-                    self._inbox.forget(token)
-                    self._sent_ack_tokens.append(token)
-        except ClientError as error:
-            self._unsent_acks.clear()
-            self._inbox.set_background_error(error)
-        finally:
-            self._ack_sender = None
+        self._ack_batcher.add(message)
 
     def has(self, message: Message) -> bool:
         """Return whether the message is still assigned to this consumer, as far as the consumer knows."""
@@ -250,8 +215,8 @@ class Consumer:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        was_sent = not self.has(message) and message.token in self._sent_ack_tokens
-        if was_sent or (message.task, message.token) in self._unsent_acks:
+        was_sent = not self.has(message) and message.token in self._recent_acks.tokens
+        if was_sent or self._ack_batcher.is_pending(message):
             warn(FAILED_TOO_LATE)
             return  # a failure report could overtake the batched acknowledgement
         self._spans.failed(message, error)

@@ -1,17 +1,18 @@
 """The client's calls that read, write and watch keys."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, Final, Unpack, cast
+from contextlib import AbstractAsyncContextManager, aclosing
+from typing import Any, Final, Unpack
 
 from kvstore.client import txn as ops
-from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
+from kvstore.client.calls import Calls, with_header
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import commit, with_upgrade_hint
 from kvstore.client.durations import Duration
-from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
+from kvstore.client.errors import Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.lease import LeaseCalls
+from kvstore.client.range_streams import ResumableRange
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
     Bytes,
@@ -28,8 +29,7 @@ from kvstore.client.types import (
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.common import levels
-from kvstore.common.reserved import SKIP_EXPIRED
-from kvstore.pb import history_pb2, keys_pb2, rpc_pb2
+from kvstore.pb import keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
 DIAL_TIMEOUT_SECONDS: Final = 2.0
@@ -162,9 +162,10 @@ class KeyCalls:
         return (await self._increment(request, idempotency_key, timeout)).value
 
     async def _increment(
-        self, request: keys_pb2.IncrementRequest, key: str | None, timeout: float | None = None
+        self, request: keys_pb2.IncrementRequest, idempotency_key: str | None, timeout: float | None = None
     ) -> keys_pb2.IncrementResponse:
-        return await with_upgrade_hint(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
+        call = self._calls.mutate(lambda e: e.keys.Increment, request, timeout, idempotency_key)
+        return await with_upgrade_hint(call)
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.
@@ -277,7 +278,7 @@ class KeyCalls:
         """
         timeout = timeout or self._calls.timeout
         # A read of the current state must omit expired keys, even though it is pinned to a revision below.
-        header = (SKIP_EXPIRED, "false" if revision else "true")
+        skips_expired = not revision
         is_range = range_end or prefix or from_key
         if is_range and not revision:  # a range must resume at the same revision
             # This get only finds out the current revision. An empty key would be refused, so use a NUL byte instead.
@@ -287,51 +288,11 @@ class KeyCalls:
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
         request.keys_only = keys_only
         request.serializable = serializable
-        is_resumed = False
-        breaks = 0  # how many consecutive streams have broken without delivering a new key
-        while True:
-            last_key = b""  # empty until this stream has delivered a key
-            stream, kvs_of = await self._open_range(request, header, timeout, is_resumed=is_resumed)
-            try:
-                async for message in stream.messages(timeout):
-                    for kv in map(KeyValue.of, kvs_of(message)):
-                        last_key = kv.key
-                        if limit:
-                            request.limit -= 1
-                        yield kv
-                return
-            except (Unavailable, Compacted) as error:
-                has_reached_limit = limit and request.limit == 0
-                if has_reached_limit:
-                    return
-                if not last_key:
-                    breaks += 1
-                    if isinstance(error, Compacted) or breaks >= BREAKS_MAX:
-                        raise
-                    continue
-                breaks = 0
-                if not request.range_end:  # the only key has been delivered
-                    return
-                request.key = last_key + b"\0"  # the smallest key after `last_key`
-                is_resumed = True
-
-    async def _open_range(
-        self, request: rpc_pb2.RangeRequest, header: tuple[str, str], timeout: float, *, is_resumed: bool
-    ) -> tuple[Stream, Callable[[Any], Any]]:
-        """Return a stream of the range, and a function that extracts the keys from a stream message."""
-        try:
-            stream = await self._calls.open(
-                lambda e: with_header(cast(Any, e.kv.RangeStream), header), request, timeout
-            )
-            return stream, lambda message: message.range_response.kvs
-        except Compacted:
-            if is_resumed:
-                # Read the rest from the history, whose request has fields of the same names.
-                past = history_pb2.StateAtRequest(**{field.name: value for field, value in request.ListFields()})
-                with suppress(ClientError):  # etcd has no history, and kvstore's may be pruned
-                    stream = await self._calls.open(lambda e: e.history.StateAt, past, timeout)
-                    return stream, lambda message: message.kvs
-            raise
+        read = ResumableRange(self._calls, request, timeout, skips_expired=skips_expired)
+        async with aclosing(read.chunks()) as chunks:
+            async for chunk in chunks:
+                for kv in chunk:
+                    yield KeyValue.of(kv)
 
 
 class KeysAndLeases(KeyCalls, LeaseCalls):

@@ -7,10 +7,11 @@ from typing import Any, cast
 
 from kvstore.client import types
 from kvstore.client.calls import Calls
-from kvstore.client.calls.attempts import Method
 from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.methods import Method
 from kvstore.client.errors import LeaseNotFound, Unavailable, Unimplemented
-from kvstore.client.keep_alive import KeepAlive, LeaseHub
+from kvstore.client.keep_alive import KeepAlive
+from kvstore.client.lease_hub import LeaseHub
 from kvstore.client.types import Header
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2

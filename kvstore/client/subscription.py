@@ -7,15 +7,12 @@
 `done` commits the offset and the subscriber's writes in one transaction, so those writes are applied exactly once even
 if subscribers crash. A lock keeps one subscriber active at a time, and fences a subscriber that has lost it.
 
-This module registers the subscription and acquires the lock. topics/ordered/ delivers changes while the lock is held.
-
-A *turn* is the time during which one subscriber holds the lock. A *registered* subscription has its keys and options
-stored in the cluster. An unregistered one (with older members, or an unsuitable name) has only an offset and a lock.
+`Subscription` joins three parts. `Registration` stores the keys and options in the cluster. `Candidate` waits for a
+*turn*, which is the time for which it holds the lock. A `Subscriber` delivers and commits the changes of one turn.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Final, Self, Unpack, final
@@ -24,7 +21,7 @@ from kvstore.client import txn
 from kvstore.client.calls import Calls
 from kvstore.client.commits import split_tasks
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
+from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable
 from kvstore.client.history import Time
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
@@ -32,22 +29,21 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import FAILED_TOO_LATE, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.options import OnGap, RetryOptions, check_on_gap, subscription_request
+from kvstore.client.topics.ordered.candidate import Candidate
 from kvstore.client.topics.ordered.loops import LoopGuard
-from kvstore.client.topics.ordered.subscriber import UNREGISTERED, Subscriber
-from kvstore.client.topics.ordered.turn import NO_OFFSET, RETRY_SECONDS, Turn
+from kvstore.client.topics.ordered.registration import DELETED, Registration
+from kvstore.client.topics.ordered.subscriber import Subscriber
+from kvstore.client.topics.ordered.turn import NO_OFFSET, Turn
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.spans import ConsumerSpans
-from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import pattern_prefix
-from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
 PREFIX: Final = SUBSCRIPTION_KEYS.decode()
-NAME_BYTES_MAX: Final = 107  # longer names cannot be registered with the cluster
 
 Place = Offset  # the former name
 
@@ -80,7 +76,7 @@ class Subscription:
         **options: Unpack[RetryOptions],
     ) -> None:
         check_on_gap(on_gap)
-        self._request = subscription_request(
+        request = subscription_request(
             name,
             key,
             keep=True,  # leave an existing subscription unchanged
@@ -94,33 +90,32 @@ class Subscription:
         )
         # The cluster resolves a topic to a key range only for registered subscriptions, so resolve it here.
         if topic:
-            subscription = self._request.subscription
-            try:
-                subscription.key, subscription.range_end = key_range(
-                    pattern_prefix(subscription.pattern), range_end=None, prefix=True, from_key=False
-                )
-            except ValueError as error:
-                raise InvalidOption(str(error)) from None
+            request.subscription.key, request.subscription.range_end = _topic_range(request.subscription.pattern)
 
-        self._names_keys_or_topic = bool(topic or key or prefix)
         self._calls = calls
         self._tasks = task_calls
-        self._name = name
         self._on_gap = on_gap
-        self._ttl = ttl
-        self._session = SubscriptionSession(client, ttl)
-        self._loops = LoopGuard()
+        self._registration = Registration(calls, name, request, has_source=bool(topic or key or prefix))
+        self._candidate = Candidate(client, task_calls, self._registration, ttl)
+        self._iteration_guard = LoopGuard()
         self._spans = ConsumerSpans("messaging.destination.subscription.name", name)
-        self._is_outside_block = True  # before and after the `async with` block
-        self._is_registered = False
-        self._active: Subscriber | None = None
+        self._subscriber_or_none: Subscriber | None = None  # None until the first turn
+
+    @property
+    def _subscriber(self) -> Subscriber:
+        if self._subscriber_or_none is None:
+            raise RuntimeError("the subscription has not been entered")
+        return self._subscriber_or_none
+
+    @property
+    def _session(self) -> SubscriptionSession:
+        return self._candidate.session
 
     async def __aenter__(self) -> Self:
-        if not self._is_outside_block:
+        if self._candidate.is_entered:
             raise RuntimeError("the subscription has been entered already; call `subscribe` again for a standby")
-        await self._register()
-        self._session = await SubscriptionSession(self._session.client, self._ttl).__aenter__()
-        self._is_outside_block = False
+        await self._registration.register()
+        await self._candidate.enter()
         try:
             await self._take_turn()
         except BaseException:
@@ -145,118 +140,37 @@ class Subscription:
 
     async def _leave(self, failure: str) -> None:
         """Release the lock and the lease. Unless `failure` is empty, the change being handled fails with that text."""
-        self._is_outside_block = True
+        self._candidate.withdraw()
         try:
-            if self._active is not None:
-                await self._active.close(failure)
+            if self._subscriber_or_none is not None:
+                await self._subscriber_or_none.close(failure)
         finally:
-            await self._session.__aexit__(None, None, None)
-
-    @property
-    def _subscriber(self) -> Subscriber:
-        if self._active is None:
-            raise RuntimeError("the subscription has not been entered")
-        return self._active
-
-    async def _register(self) -> None:
-        """Create the subscription unless it exists. Without a topic or keys, a new subscription reads all keys."""
-        if not self._names_keys_or_topic:
-            with suppress(NotFound):
-                self._is_registered = await self._get_or_create(self._request_without_keys()) is not None
-        if not self._is_registered:
-            self._is_registered = await self._get_or_create(self._request) is not None
-        if self._request.subscription.HasField("retries") and not self._is_registered:
-            raise Unimplemented(UNREGISTERED)
-
-    def _request_without_keys(self) -> pb.TaskSetSubscriptionRequest:
-        """Return the request without its keys, so that it can only open a subscription that exists."""
-        request = pb.TaskSetSubscriptionRequest()
-        request.CopyFrom(self._request)
-        request.subscription.key = request.subscription.range_end = b""
-        return request
-
-    async def _get_or_create(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
-        """Register the subscription and return the stored version.
-
-        Return None if the name is too long or unprintable, or if the cluster does not support registration.
-        """
-        if not (self._name.isprintable() and 0 < len(self._name.encode()) <= NAME_BYTES_MAX):
-            return None
-        try:
-            response = await retry_rate_limited(
-                partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, timeout=None)
-            )
-        except Unimplemented:
-            return None
-        warn(response.warning)
-        return response.subscription if response.HasField("subscription") else None
-
-    async def _wait_for_turn(self) -> Turn:
-        """Wait for the lock. If the lease expires meanwhile, continue with a new lease."""
-        while True:
-            turn = Turn(self._session, self._tasks, self._name)
-            try:
-                await turn.begin()
-                return turn
-            except (SessionExpired, NotFound):
-                self._session._check_client()
-                if self._is_outside_block or not await turn.is_lease_lost():
-                    # The wait also fails if the subscription was deleted. This call then raises NotFound.
-                    await self._read_registration()
-                    raise
-            await self._renew_session()
-
-    async def _renew_session(self) -> None:
-        await self._session.__aexit__(None, None, None)
-        while True:
-            self._session._check_client()
-            session = SubscriptionSession(self._session.client, self._ttl)
-            with suppress(Unavailable):
-                self._session = await session.__aenter__()
-                break
-            await asyncio.sleep(RETRY_SECONDS)
-        if self._is_outside_block:  # another thread or task has left the `async with` block meanwhile
-            await session.__aexit__(None, None, None)
+            await self._session.close()
 
     async def _take_turn(self) -> None:
         """Wait for the lock, and then read the subscription, which may have changed meanwhile."""
-        request = self._request
-        is_first_turn = self._active is None
-        turn = await self._wait_for_turn()
+        is_first_turn = self._subscriber_or_none is None
+        turn = await self._candidate.wait_for_turn()
 
-        registration = await self._session.retry(self._read_registration)
-        had_offset = not is_first_turn and self._subscriber.turn.committed_offset != NO_OFFSET
-        if registration is not None:
-            request = pb.TaskSetSubscriptionRequest()
-            request.CopyFrom(self._request)
-            request.subscription.CopyFrom(registration)
-        elif had_offset and turn.committed_offset == NO_OFFSET:
-            # Without a registration, only the missing offset shows a deletion.
-            raise NotFound("the subscription has been deleted")
-        if turn.committed_offset == NO_OFFSET and request.only_new:
+        stored = await self._session.retry(self._registration.read)
+        if stored is None and not is_first_turn:
+            _check_not_deleted(self._subscriber.turn, turn)
+        request = self._registration.effective_request(stored)
+
+        if request.only_new and turn.committed_offset == NO_OFFSET:
             await turn.advance((turn.start_revision, END_OF_REVISION))  # skip all existing changes
-        self._active = Subscriber(self._calls, self._tasks, turn, request, is_first_turn=is_first_turn)
-        await self._active.open()
-
-    async def _read_registration(self) -> pb.Subscription | None:
-        """Read the registered subscription. Raises `NotFound` if it has been deleted."""
-        if not self._is_registered:
-            return None
-        try:
-            return await self._get_or_create(
-                pb.TaskSetSubscriptionRequest(subscription=pb.Subscription(name=self._name), keep=True)
-            )
-        except NotFound:
-            raise NotFound("the subscription has been deleted") from None
+        self._subscriber_or_none = Subscriber(self._calls, self._tasks, turn, request, is_first_turn=is_first_turn)
+        await self._subscriber.open()
 
     @property
     def is_caught_up(self) -> bool:
         """Whether the changes that existed when iteration began have been delivered."""
-        return self._active is not None and self._active.is_caught_up
+        return self._subscriber_or_none is not None and self._subscriber_or_none.is_caught_up
 
     def __aiter__(self) -> AsyncIterator[Change]:
         """Yield the changes after the offset. Raises `RuntimeError` while another task is iterating."""
-        return self._loops.admit(self._spans.around_async(self._changes()), asyncio.current_task())
+        traced_changes = self._spans.around_async(self._changes())
+        return self._iteration_guard.admit(traced_changes, asyncio.current_task())
 
     async def _changes(self) -> AsyncIterator[Change]:
         await self._restart()
@@ -275,13 +189,13 @@ class Subscription:
         await self._subscriber.restart()
 
     def _next_ready(self) -> Change | None:
-        return None if self._active is None else self._active.next_ready()
+        return None if self._subscriber_or_none is None else self._subscriber_or_none.next_ready()
 
     async def _next(self) -> Change | PendingGap | None:
         """Wait for the next change or gap. Returns None once any thread or task has left the `async with` block."""
         while True:
             item = await self._subscriber.next()
-            if self._is_outside_block:
+            if not self._candidate.is_entered:
                 return None
             if item is not None:
                 break
@@ -326,7 +240,7 @@ class Subscription:
         If this subscriber crashes before the commit, the next one receives the change again. If the cluster refuses the
         commit, the next `ack`, the next iteration or the end of the block raises the error.
         """
-        if self._active is None or not self._active.try_ack(change):
+        if self._subscriber_or_none is None or not self._subscriber_or_none.try_ack(change):
             self._raise_background_error()
             await self._subscriber.ack(self._subscriber.validated_change(change))
 
@@ -354,3 +268,16 @@ class Subscription:
             warn(FAILED_TOO_LATE)
         self._spans.failed(delivered, error)
         await self._subscriber.failed(delivered, error_text(error), is_final=final, delay=wait)
+
+
+def _topic_range(pattern: str) -> tuple[bytes, bytes]:
+    try:
+        return key_range(pattern_prefix(pattern), range_end=None, prefix=True, from_key=False)
+    except ValueError as error:
+        raise InvalidOption(str(error)) from None
+
+
+def _check_not_deleted(previous_turn: Turn, turn: Turn) -> None:
+    """Raise if the offset has vanished, which is the only sign that an unregistered subscription was deleted."""
+    if previous_turn.committed_offset != NO_OFFSET and turn.committed_offset == NO_OFFSET:
+        raise NotFound(DELETED)

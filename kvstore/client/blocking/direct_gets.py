@@ -11,11 +11,11 @@ from typing import Any, Final, final
 
 from kvstore.client.blocking import LoopThread
 from kvstore.client.blocking.background_loop import has_greenlets
-from kvstore.client.calls.attempts import trace_headers
-from kvstore.client.calls.diversions import MAY_FAIL_OVER
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
+from kvstore.client.calls.methods import trace_headers
+from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER
 from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 

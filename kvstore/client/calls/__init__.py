@@ -1,13 +1,14 @@
 """Sends the client's requests: to which member, how often, and with which error in the end.
 
 sender.py        `Calls`, through which every request goes
-attempts.py      retries; keyed_write.py and idempotency.py make them safe for writes
+dispatch.py      the fast path for a call's first attempt; put_batches.py combines concurrent puts
+attempts.py      retries; kinds.py, keyed_write.py and idempotency.py make them safe for writes
 endpoints.py     chooses a member; endpoint.py is the connection to one
-hedge.py         a second attempt beside a slow one; hangs.py and balancer.py find out whether that helps
+hedge.py         a second attempt beside a slow one; sick/ finds out whether that helps
 resumption.py    reconnects long-lived streams
 """
 
-from kvstore.client.calls.attempts import with_header
+from kvstore.client.calls.methods import with_header
 from kvstore.client.calls.sender import Calls
 from kvstore.client.calls.stream import BREAKS_MAX, Stream
 

@@ -3,7 +3,8 @@
 A request is passed to a channel only after the channel has connected. This makes write failover safe: if the channel
 never became READY, the request was never sent. After that, only a response reveals the outcome.
 
-A channel comes either from kvstore's own gRPC client, in which case it is called *native*, or from grpcio.
+A channel comes either from kvstore's own gRPC client, in which case it is called *native*, or from grpcio. Both raise
+grpcio's error class. `rpc_error()` returns that class, so that the slow import of grpcio can wait until a call fails.
 """
 
 import asyncio
@@ -11,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from kvstore.client.calls.balancer import Balancer
 from kvstore.client.calls.credentials import Credentials, TokenChannel
-from kvstore.client.calls.hangs import HangDetector
-from kvstore.client.calls.hedge_limit import HedgeLimit
+from kvstore.client.calls.sick.balancer import Balancer
+from kvstore.client.calls.sick.hangs import HangDetector
+from kvstore.client.calls.sick.hedge_limit import HedgeLimit
 from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
@@ -37,7 +38,10 @@ class LoginTimeout(NotConnected):
 
 
 class Endpoint:
-    """One member: its channel, which is made on first use, and its recent failures."""
+    """One member: its channel, which is made on first use, and its recent failures.
+
+    on_connect: called whenever a call needs a connection or a login. The client then checks for changes of membership.
+    """
 
     def __init__(
         self,
@@ -47,18 +51,20 @@ class Endpoint:
         on_connect: Callable[[], object] = lambda: None,
     ) -> None:
         self.url = url
-        self._on_connect = on_connect
+        self._make_channel = make_channel
         self._credentials = credentials
+        self._on_connect = on_connect
+
         self.failures = 0  # consecutive failures
         self.failing_since = 0.0  # loop time of the first of the consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
-        self.batches_from = 0.0  # after a refused batch, the loop time from which puts may be batched again
-        self.hedge_limit = HedgeLimit()
-        self.detector = HangDetector()
-        self.balancer = Balancer(self.query, self.detector)
-        self._make_channel = make_channel
+        self.batches_from = 0.0  # loop time at which the batching of puts resumes, after a batch was refused
 
-    async def query(self) -> FeaturesResponse:
+        self.hedge_limit = HedgeLimit()  # how many slow calls may also be sent to another member
+        self.hang_detector = HangDetector()
+        self.balancer = Balancer(self.probe_quorum, self.hang_detector)  # finds out whether the URL is a load balancer
+
+    async def probe_quorum(self) -> FeaturesResponse:
         """Make a cheap read that needs a quorum, but no login."""
         return await self.peers.Features(FeaturesRequest(linearizable=True))
 
@@ -73,6 +79,8 @@ class Endpoint:
     def _native_channel(self) -> Any:
         """The channel if it is native, or else None. A native channel reports its state without importing grpc."""
         return self.channel if hasattr(self.channel, "try_to_connect") else None
+
+    # The stubs of the services
 
     @cached_property
     def kv(self) -> "rpc_pb2_grpc.KVAsyncStub":
@@ -118,6 +126,8 @@ class Endpoint:
     def peers(self) -> "peer_pb2_grpc.PeersAsyncStub":
         return peer_pb2_grpc.PeersStub(self.channel)
 
+    # Connecting and logging in
+
     @property
     def is_ready(self) -> bool:
         """Whether the channel is connected and any required login is done, so that `connect` can be skipped."""
@@ -132,76 +142,35 @@ class Endpoint:
         return state.name == "READY"
 
     @property
-    def is_open(self) -> bool:
-        """Like `is_connected`, but it does not make the channel."""
-        return "channel" in self.__dict__ and self.is_connected  # `cached_property` stores the channel there
+    def _has_channel(self) -> bool:
+        return "channel" in self.__dict__  # `cached_property` stores it there
+
+    @property
+    def has_live_channel(self) -> bool:
+        """Whether a channel exists and is connected. Unlike `is_connected`, this never makes the channel."""
+        return self._has_channel and self.is_connected
 
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
-        """Call `on_connect`, and then `open`. The program's own calls connect through this method."""
+        """Make the endpoint ready for a call: dial, and log in."""
         self._on_connect()
-        await self.open(timeout, login_timeout)
+        await self.dial(timeout)
+        await self.log_in(login_timeout)
 
-    async def open(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
-        """Connect, and log in if there are credentials.
-
-        Raises NotConnected if that fails or takes too long, and another ClientError if the login is refused.
-        """
-        await self._connect(timeout)
-        if self._credentials is not None:
-            try:
-                await self._credentials.log_in(self.channel, login_timeout, self.balancer.send_query)
-            except TimeoutError:
-                raise LoginTimeout(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
-            except rpc_error() as failure:
-                error = to_client_error(failure, self.url, mutation=False)
-                if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
-                    raise NotConnected(f"cannot log in at {self.url}: {error.message}") from None
-                raise error from None
-
-    def wants_login(self, error: ClientError | KvError) -> bool:
-        """Return whether the token was rejected. If so, the next `connect` fetches a new one."""
-        if self._credentials is None:
-            return False
-        return self._credentials.refused(KvError(error.code, error.message))
-
-    async def call_with_login(
-        self, call: Callable[[], Awaitable[T]], timeout: float, begun: Awaitable[T] | None = None
-    ) -> T:
-        """Make a call, or await `begun` if the call has already been sent. If the token is rejected, log in and retry.
-
-        Any change to a user or role invalidates all JWTs. If that is why the token was rejected, keep logging in and
-        retrying until the timeout.
-        """
-        deadline = _now() + timeout
-        is_retry = False
-        while True:
-            try:
-                return await (call() if begun is None else begun)
-            except rpc_error() as failure:
-                error = error_of(failure)
-                if not self.wants_login(error):
-                    raise
-                may_retry_again = error == AUTH_OLD_REVISION and _now() < deadline
-                if is_retry and not may_retry_again:
-                    raise
-            begun = None
-            is_retry = True
-            await self.connect(timeout, timeout)
-
-    async def _connect(self, timeout: float) -> None:
+    async def dial(self, timeout: float) -> None:
+        """Wait until the channel is connected. Raises NotConnected if that fails or takes too long."""
         if self.is_connected:
             return
 
         self.balancer.reconnecting()
         try:
             async with asyncio.timeout(timeout):
-                state = await self._dial()
+                state = await self._settled_state()
         except TimeoutError:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
         if state != "READY":
-            raise await self._refusal(state)
+            raise await self._explain_failure(state)
 
-    async def _dial(self) -> str:
+    async def _settled_state(self) -> str:
         """Try to connect, and return the channel's state: "READY", "TRANSIENT_FAILURE" or "SHUTDOWN"."""
         if self._native_channel is not None:
             await self._native_channel.try_to_connect()
@@ -214,7 +183,7 @@ class Endpoint:
                 return state.name
             await self.channel.wait_for_state_change(state)
 
-    async def _refusal(self, state: str) -> NotConnected:
+    async def _explain_failure(self, state: str) -> NotConnected:
         """Return an error that says why the channel cannot connect.
 
         A channel reveals the cause only in the error of a call. So make a harmless call, which fails without being
@@ -228,8 +197,55 @@ class Endpoint:
                     return not_connected(self.url, failure.details() or "")
         return NotConnected(f"cannot connect to {self.url}")
 
+    async def log_in(self, timeout: float = LOGIN_SECONDS) -> None:
+        """Log in if that is needed. Raises NotConnected if the member is unavailable, or the error of a refusal."""
+        if self._credentials is None:
+            return
+        try:
+            await self._credentials.log_in(self.channel, timeout, self.balancer.send_query)
+        except TimeoutError:
+            raise LoginTimeout(f"cannot log in at {self.url} within {timeout:.1f} s") from None
+        except rpc_error() as failure:
+            error = to_client_error(failure, self.url, mutation=False)
+            if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
+                raise NotConnected(f"cannot log in at {self.url}: {error.message}") from None
+            raise error from None
+
+    def discard_token_if_rejected(self, error: ClientError | KvError) -> bool:
+        """Return whether the token was rejected. If so, the next `connect` fetches a new one."""
+        if self._credentials is None:
+            return False
+        return self._credentials.refused(KvError(error.code, error.message))
+
+    async def call_with_login(
+        self, call: Callable[[], Awaitable[T]], timeout: float, sent: Awaitable[T] | None = None
+    ) -> T:
+        """Make a call, or await `sent` if the call has already been sent. If the token is rejected, log in and retry.
+
+        Any change to a user or role invalidates all JWTs. If that is why the token was rejected, keep logging in and
+        retrying until the timeout.
+        """
+        deadline = _now() + timeout
+        try:
+            return await (call() if sent is None else sent)
+        except rpc_error() as failure:
+            was_rejected = self.discard_token_if_rejected(error_of(failure))
+            if not was_rejected:
+                raise
+
+        while True:
+            await self.connect(timeout, timeout)
+            try:
+                return await call()
+            except rpc_error() as failure:
+                error = error_of(failure)
+                was_rejected = self.discard_token_if_rejected(error)
+                have_roles_changed = was_rejected and error == AUTH_OLD_REVISION
+                if not have_roles_changed or _now() >= deadline:
+                    raise
+
     async def close(self) -> None:
-        if "channel" in self.__dict__:  # the channel has been made
+        if self._has_channel:
             await self.channel.close(None)  # no grace period
 
 

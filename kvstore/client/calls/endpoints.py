@@ -1,18 +1,24 @@
-"""Chooses a member: the one that last responded, or else the others in turn, with backoff after failures."""
+"""Chooses the member for a call's next attempt.
+
+The pool prefers the endpoint that last responded. With the endpoints A, B and C, all calls go to A until it fails.
+A then backs off, and the calls go to B, where they stay even after A has recovered.
+
+The pool also tells whether leaving a slow member would help. One endpoint may be a load balancer with several members
+behind it, so even a pool of one may have an alternative. Each endpoint's `balancer` finds that out.
+"""
 
 import asyncio
 import logging
-import os
 import random
-import weakref
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
 from typing import Any, Final
 
-from kvstore.client.calls.balancer import SAMPLES
+from kvstore.client.calls.connections import Connections
 from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoint import Endpoint
-from kvstore.client.calls.hangs import Query
+from kvstore.client.calls.sick.balancer import SAMPLES
+from kvstore.client.calls.sick.hangs import Query
 from kvstore.client.errors import ClientError
 from kvstore.common.client_urls import parse_endpoints
 from kvstore.rpc.wire.deadlines import Deadlines
@@ -26,50 +32,38 @@ STAY_SECONDS: Final = 10.0  # how long the client accepts an unhealthy member af
 
 
 class EndpointPool:
-    """The endpoints of a client."""
+    """The endpoints among which a call may choose.
+
+    connections: those of another pool, to share them.
+    """
 
     def __init__(
-        self, urls: str | Sequence[str], make_channel: Callable[[str], Any], credentials: Credentials | None = None
+        self,
+        urls: str | Sequence[str],
+        make_channel: Callable[[str], Any],
+        credentials: Credentials | None = None,
+        connections: Connections | None = None,
     ) -> None:
-        urls = parse_endpoints(urls).endpoints
-        if not urls:
-            raise ValueError("a client needs at least one endpoint")
-
         self._make_channel = make_channel
         self.credentials = credentials
-        self.connect_hooks: list[Callable[[], None]] = []
-        self._by_url = {url: self._new_endpoint(url) for url in urls}
-        self.endpoints = list(self._by_url.values())
-        self.given = list(self._by_url)  # the URLs that the program has configured
+        self.connections = connections or Connections(make_channel, credentials)
+        self.configured_urls = _parse_urls(urls)
+        self.endpoints = [self.connections.get(url) for url in self.configured_urls]  # `learn` changes this list
         self._preferred = 0  # the index of the endpoint that is tried first
         self._stays_until = 0.0  # until this loop time, the client accepts an unhealthy member; 0 if it never had to
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
-
-    def _new_endpoint(self, url: str) -> Endpoint:
-        # The closure must not capture `self`. The finalizer in `close_when_dropped` holds the endpoints, so a reference
-        # from an endpoint would keep the pool alive forever.
-        hooks = self.connect_hooks
-
-        def run_hooks() -> None:
-            for hook in hooks:
-                hook()
-
-        return Endpoint(url, self._make_channel, self.credentials, run_hooks)
-
-    def _endpoint_for(self, url: str) -> Endpoint:
-        if url not in self._by_url:
-            self._by_url[url] = self._new_endpoint(url)
-        return self._by_url[url]
 
     @cached_property
     def timers(self) -> Deadlines:
         """The timers after which slow attempts are hedged."""
         return Deadlines(asyncio.get_running_loop())
 
-    def has_cancelled_call(self) -> bool:
+    def was_cancelled_by_close(self) -> bool:
         """Return whether a `CancelledError` comes from closing the channels, rather than from cancelling this task."""
         task = asyncio.current_task()
         return self.is_closed and task is not None and not task.cancelling()
+
+    # Which endpoints the pool has
 
     def learn(self, urls: Sequence[str], removed: Collection[str] = ()) -> None:
         """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
@@ -78,72 +72,30 @@ class EndpointPool:
 
         removed: the configured endpoints that are no longer members.
         """
-        configured = [url for url in self.given if url not in removed]
-        addresses = {url.removeprefix("http://") for url in configured}
+        remaining = [url for url in self.configured_urls if url not in removed]
+        addresses = {url.removeprefix("http://") for url in remaining}
         discovered = [url for url in dict.fromkeys(urls) if url.removeprefix("http://") not in addresses]
-        if any(url.startswith("https://") for url in self.given):
+        if any(url.startswith("https://") for url in self.configured_urls):
             discovered = [url for url in discovered if url.startswith("https://")]
 
         preferred = self.preferred
-        if configured or discovered:
-            self.endpoints = [self._endpoint_for(url) for url in configured + discovered]
+        if remaining or discovered:
+            self.endpoints = [self.connections.get(url) for url in remaining + discovered]
         self._preferred = self._index(preferred)
 
-    async def forget(self, urls: Collection[str]) -> None:
-        """Stop redialling former members."""
-        for url in urls:
-            endpoint = self._by_url.get(url)
-            if endpoint is None or endpoint in self.endpoints:
-                continue
-            if not endpoint.is_open:
-                del self._by_url[url]
-                await endpoint.close()
-
-    def _index(self, endpoint: Endpoint) -> int:
-        # `learn` may have removed the endpoint while a call was using it.
-        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0
+    def endpoint_at(self, url: str) -> Endpoint:
+        """Return the endpoint for a URL, which need not be in this pool."""
+        return self.connections.get(_parse_urls([url])[0])
 
     def only(self, url: str) -> "EndpointPool":
-        """Return a pool with only this endpoint, sharing its connection. The endpoint need not be in this pool."""
-        pool = EndpointPool([url], self._make_channel, self.credentials)
-        pool.endpoints = [self._endpoint_for(pool.given[0])]
-        return pool
+        """Return a pool for calls that must go to this URL."""
+        return EndpointPool([self.endpoint_at(url).url], self._make_channel, self.credentials, self.connections)
+
+    # Choosing an endpoint
 
     @property
     def preferred(self) -> Endpoint:
         return self.endpoints[self._preferred]
-
-    @property
-    def may_have_alternative(self) -> bool:
-        """False if every attempt is known to reach the same member."""
-        return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
-
-    def hangs_at(self, endpoint: Endpoint, probe_seconds: float = 0.0) -> bool:
-        """Return whether probes have shown that a member hangs at this endpoint while another member works.
-
-        This also starts new probes in the background, at most once in `probe_seconds`.
-        """
-        if len(self.endpoints) == 1:
-            endpoint.balancer.probe(probe_seconds)
-            return endpoint.balancer.has_hung_member()
-        witnesses: list[Query] = [other.query for other in self.in_preferred_order(avoid=[endpoint])]
-        endpoint.detector.probe([endpoint.query], witnesses, probe_seconds)
-        return endpoint.detector.hangs
-
-    def has_alternative(self) -> bool:
-        """Return whether a second attempt may reach a better member."""
-        return len(self.endpoints) > 1 or self.hangs_at(self.preferred)
-
-    @property
-    def wants_diversion(self) -> bool:
-        """Whether requests should ask an unhealthy member to refuse them, so that they move to another member."""
-        return not self._stays_until or self._stays_until < _now()
-
-    def stay_with(self, unfit: Endpoint) -> None:
-        """Keep using an unhealthy member for a while, because no healthy member could be reached."""
-        if not unfit.balancer.is_present:  # behind a load balancer, the next request may reach a better member
-            self._stays_until = _now() + STAY_SECONDS
-        self.prefer(unfit)
 
     def prefer(self, endpoint: Endpoint) -> None:
         endpoint.retry_at = 0.0
@@ -190,28 +142,53 @@ class EndpointPool:
         earliest = min(endpoint.retry_at for endpoint in self.in_preferred_order(avoid))
         return max(0.0, earliest - _now())
 
-    async def close(self) -> None:
-        await _close(self._by_url)
+    def _index(self, endpoint: Endpoint) -> int:
+        # `learn` may have removed the endpoint while a call was using it.
+        return self.endpoints.index(endpoint) if endpoint in self.endpoints else 0
 
-    def close_when_dropped(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Close the connections on their loop when this pool is garbage-collected, but not in a forked child."""
-        endpoints = self._by_url
-        pid = os.getpid()
+    # Whether leaving a slow member would help
 
-        def close() -> None:
-            if pid == os.getpid():
-                asyncio.run_coroutine_threadsafe(_close(endpoints), loop)
+    @property
+    def may_have_alternative(self) -> bool:
+        """False if every attempt is known to reach the same member."""
+        return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
 
-        finalizer = weakref.finalize(self, close)
-        finalizer.atexit = False
+    def probe_for_alternative(self) -> bool:
+        """Return whether a second attempt is known to have a chance of reaching a better member."""
+        if len(self.endpoints) > 1:
+            return True
+        # If one member hangs at the only endpoint while another works, it is a load balancer with a better member.
+        return self.probe_for_hang(self.preferred)
+
+    def probe_for_hang(self, endpoint: Endpoint, interval: float = 0.0) -> bool:
+        """Send probes (cheap queries) in the background, at most once in `interval` seconds.
+
+        Returns whether earlier probes have shown that a member hangs at this endpoint while another member works.
+        """
+        if len(self.endpoints) == 1:  # other members can be reached only through a load balancer
+            endpoint.balancer.probe(interval)
+            return endpoint.balancer.has_hung_member()
+        other_probes: list[Query] = [other.probe_quorum for other in self.in_preferred_order(avoid=[endpoint])]
+        endpoint.hang_detector.probe([endpoint.probe_quorum], other_probes, interval)
+        return endpoint.hang_detector.hangs
+
+    @property
+    def wants_diversion(self) -> bool:
+        """Whether requests should ask an unhealthy member to refuse them, so that they move to another member."""
+        return not self._stays_until or self._stays_until < _now()
+
+    def stay_with(self, unfit: Endpoint) -> None:
+        """Keep using an unhealthy member for a while, because no healthy member could be reached."""
+        if not unfit.balancer.is_present:  # behind a load balancer, the next request may reach a better member
+            self._stays_until = _now() + STAY_SECONDS
+        self.prefer(unfit)
 
 
-async def _close(endpoints: dict[str, Endpoint]) -> None:
-    for endpoint in endpoints.values():
-        # Stop all probes before closing any channel, because a probe also opens the channels of other endpoints.
-        endpoint.detector.close()
-    for endpoint in list(endpoints.values()):
-        await endpoint.close()
+def _parse_urls(urls: str | Sequence[str]) -> list[str]:
+    distinct_urls = list(dict.fromkeys(parse_endpoints(urls).endpoints))
+    if not distinct_urls:
+        raise ValueError("a client needs at least one endpoint")
+    return distinct_urls
 
 
 def with_jitter(seconds: float) -> float:

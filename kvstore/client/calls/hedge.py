@@ -3,17 +3,22 @@
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
 Each member has at most one attempt of a call at a time. If the client has only one endpoint, that endpoint gets further
-attempts only while it is a load balancer with a hung member behind it (hangs.py).
+attempts only while it is a load balancer with a hung member behind it (sick/balancer.py).
 
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.
 """
 
 import asyncio
-from typing import Any, Final, Protocol, final
+from collections.abc import Awaitable
+from typing import Any, Final, Protocol, TypeVar, cast, final
 
 from kvstore.client.calls.endpoint import Endpoint
-from kvstore.rpc.wire.deadlines import Deadlines
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.retry_rules import is_final_error
+from kvstore.client.calls.sick import balancer
+
+T = TypeVar("T")
 
 ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
@@ -28,16 +33,32 @@ def slow_seconds(timeout: float) -> float:
     return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
 
 
+def hedge_delay(pool: EndpointPool, timeout: float, is_cheap_to_copy: bool, earlier_hedges: int = 0) -> float | None:
+    """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
+    if len(pool.endpoints) > 1:
+        return slow_seconds(timeout) if earlier_hedges < HEDGES_MAX else None
+
+    # A single endpoint leads to another member only if it is a load balancer.
+    if pool.preferred.balancer.has_hung_member():
+        if not is_cheap_to_copy:  # each attempt is already sent twice
+            return None
+    elif not pool.may_have_alternative:
+        return None
+    return slow_seconds(timeout) if earlier_hedges < balancer.HEDGES_MAX else None
+
+
 class Hedged(Protocol):
     """The part of a call that `Hedge` uses."""
 
-    poll_seconds: float
+    timeout: float
+    is_idempotent: bool
+    is_prompt: bool  # a healthy member responds at once
+    poll_seconds: float  # how often to check whether a second attempt would help
+    probe_seconds: float  # the minimum time between two probes of the slow member
+    busy_endpoints: frozenset[Endpoint]  # where earlier attempts are still pending
 
-    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any] | None":
-        """Continue with the other members in a new task, or return None if none of them is free."""
-
-    def is_final_error(self, error: BaseException) -> bool:
-        """Return whether the error is the call's final result, so that no other attempt is worth waiting for."""
+    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any]":
+        """Continue with the other members in a new task."""
 
 
 @final
@@ -45,9 +66,9 @@ class Hedge:
     """Starts a second attempt after a delay, and interrupts the slow first attempt if the second gets the result."""
 
     def __init__(
-        self, call: Hedged, endpoint: Endpoint, loop: asyncio.AbstractEventLoop, timers: Deadlines, start_at: float
+        self, call: Hedged, endpoint: Endpoint, pool: EndpointPool, loop: asyncio.AbstractEventLoop, start_at: float
     ) -> None:
-        self.task: asyncio.Task[Any] | None = None  # the second attempt, once it has begun
+        self._second_attempt: asyncio.Task[Any] | None = None
         self._is_waiting = True  # the caller still awaits the slow attempt
         self._has_interrupted = False
         caller = asyncio.current_task(loop)
@@ -56,33 +77,72 @@ class Hedge:
         self._earlier_cancellations = caller.cancelling()
         self._call = call
         self._endpoint = endpoint
-        self._timers = timers
-        self._timer_key = timers.add(self, start_at)
+        self._pool = pool
+        self._timer_key = pool.timers.add(self, start_at)
+
+    async def race(self, first_attempt: Awaitable[T]) -> T:
+        """Return or raise the outcome of whichever attempt settles the call."""
+        try:
+            response = await first_attempt
+        except BaseException as error:
+            has_second_won = self._stop_waiting()
+            does_second_decide = has_second_won or not self._is_final(error)
+            if self._second_attempt is not None and does_second_decide:
+                self._call.busy_endpoints -= {self._endpoint}
+                return cast(T, await self._second_attempt)
+            raise
+        else:
+            self._stop_waiting()
+            return response
+        finally:
+            if self._second_attempt is not None:
+                self._second_attempt.cancel()
 
     def expire(self) -> None:
-        """Start the second attempt, or try again later. The timers call this when the delay is over."""
-        self.task = self._call.start_hedge(self._endpoint)
-        if self.task is None:
-            self._timer_key = self._timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
-        else:
-            self.task.add_done_callback(self._done)
+        """Start the second attempt, or check again later. The pool's timers call this when the delay is over."""
+        if not self._would_help():
+            self._timer_key = self._pool.timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
+            return
+
+        self._second_attempt = self._call.start_hedge(self._endpoint)
+        if self._call.is_prompt:
+            self._endpoint.hedge_limit.add(self._second_attempt, self._is_final)
+        self._second_attempt.add_done_callback(self._done)
+
+    def _would_help(self) -> bool:
+        """Return whether to start the second attempt now.
+
+        A limited number of prompt calls may try another endpoint just because they are slow. In all other cases,
+        probes must first show that the member hangs.
+        """
+        other_endpoints = len(self._pool.endpoints) - 1
+        if other_endpoints:
+            if len(self._call.busy_endpoints) >= other_endpoints:
+                return False
+            if self._call.is_prompt and self._endpoint.hedge_limit.allows_another(self._call.timeout):
+                return True
+        return self._pool.probe_for_hang(self._endpoint, self._call.probe_seconds)
+
+    def _is_final(self, error: BaseException) -> bool:
+        """Return whether the error is the call's result, so that no other attempt is worth waiting for."""
+        return is_final_error(error, self._call.is_idempotent)
 
     def _done(self, task: "asyncio.Task[Any]") -> None:
         """If the second attempt has settled the call, cancel the caller's wait for the slow attempt."""
         error = None if task.cancelled() else task.exception()
         if not self._is_waiting:
             return
-        if error is None or self._call.is_final_error(error):
+        if error is None or self._is_final(error):
             self._has_interrupted = True
             self._caller.cancel()
 
-    def stop_waiting(self) -> bool:
+    def _stop_waiting(self) -> bool:
         """Stop the timer once the slow attempt has ended.
 
         Returns True if this hedge has cancelled the caller's task, and nothing else has cancelled it as well.
         """
         self._is_waiting = False
-        self._timers.remove(self, self._timer_key)
+        self._pool.timers.remove(self, self._timer_key)
         if not self._has_interrupted:
             return False
 

@@ -9,24 +9,24 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final, final
 
-from kvstore import errors as table
-from kvstore.client.calls.attempts import Call, FirstAttempt, Method, Q, R, Write
+from kvstore.client.calls.attempts import Call, FirstAttempt
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import KeySource
+from kvstore.client.calls.kinds import Write
+from kvstore.client.calls.methods import Method, Q, R
+from kvstore.client.calls.retry_rules import is_final_error, is_temporary
 from kvstore.client.errors import (
     ClientError,
     DeadlineExceeded,
-    NoSpace,
-    Overloaded,
     PreconditionFailed,
     RateLimited,
     Unavailable,
     Unimplemented,
 )
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
-from kvstore.errors import KvError
+from kvstore.errors import NOT_SUPPORTED_FOR_LEARNER, RESPONSE_DROPPED, KvError
 
 RETRY_SECONDS_MAX: Final = 0.25  # maximum retry delay; short, so that writes resume soon after an election
 # Maximum timeout for a write with a caller-supplied idempotency key. Such a key has no timestamp, so the cluster cannot
@@ -41,11 +41,19 @@ NOT_SUPPORTED: Final = (
 
 @final
 class KeyedWrite(Write[Q, R]):
-    """A write with a generated idempotency key, or with the program's `own_key`."""
+    """A write with a generated idempotency key, or with the program's `own_key`. Each attempt has three steps:
 
-    is_prompt = True
-    saves_time_for_retry = False
-    _query_timeouts = 0  # how often the query in `_query_and_attempt` has timed out
+    1. If in doubt, query whether the cluster supports keys (`_query_and_attempt`).
+    2. Choose the key (`_choose_key_and_attempt`). Once an attempt may have been applied, the key stays the same.
+    3. The base class sends the request, to a second member too if the first is slow. `_send_once` adds the key.
+
+    Some requests, such as setting a quota, are `is_idempotent` by themselves. Their retries do not rely on the key.
+    """
+
+    is_prompt = True  # a healthy member responds at once, so a slow attempt is hedged
+    saves_time_for_retry = False  # an attempt may use the whole timeout, since its hedge runs beside it
+    _query_timeouts = 0  # how often the query of step 1 has timed out
+    _retry_relies_on_key = False  # only the key keeps another attempt from applying the write twice
 
     def __init__(
         self,
@@ -59,12 +67,11 @@ class KeyedWrite(Write[Q, R]):
     ) -> None:
         if own_key is not None:
             timeout = min(timeout, OWN_KEY_SECONDS_MAX)
-        Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
+        # `Write` has no constructor of its own, and `super` is slow before Python 3.12.
+        Call.__init__(self, pool, method, request, timeout, dial_timeout)
         self._key_source = keys
         self._own_key = own_key
         self._key: str | None = None  # None if the cluster does not support keys
-        # The error of an earlier attempt that may have been applied. Once it is set, the key must not change.
-        self._uncertain_failure = None
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
         # Whether the first attempt carried a login token. Keys are remembered per user, so a retry must match it.
         self._has_user = False
@@ -73,8 +80,12 @@ class KeyedWrite(Write[Q, R]):
     def _is_repeatable(self) -> bool:
         return self.is_idempotent or self._key is not None
 
+    def _note_unknown_outcome(self, error: ClientError) -> None:
+        super()._note_unknown_outcome(error)
+        self._retry_relies_on_key = not self.is_idempotent
+
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
-        self._key = first_attempt.key or None
+        self._key = first_attempt.idempotency_key or None
         self._cluster_id = first_attempt.cluster_id
         self._has_user = first_attempt.has_user
         return super()._resume(first_attempt)
@@ -87,33 +98,15 @@ class KeyedWrite(Write[Q, R]):
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if self._must_query_support():
             return self._query_and_attempt(endpoint)
-        return self._send_with_key(endpoint)
+        return self._choose_key_and_attempt(endpoint)
 
     def _must_query_support(self) -> bool:
         """Return whether the member must first confirm that the cluster supports idempotency keys."""
-        if self._uncertain_failure is not None:
-            return not self.is_idempotent  # the cluster may have been downgraded since the first attempt
+        if self._may_have_been_applied:
+            return self._retry_relies_on_key  # the cluster may have been downgraded since the first attempt
         if self._own_key and not self._key_source.is_supported:
             return True  # the cluster may have been upgraded
         return not self._key_source.is_fresh()
-
-    def _send_with_key(self, endpoint: Endpoint) -> Awaitable[R]:
-        if self._uncertain_failure is None:  # no earlier attempt can have been applied, so the key may still change
-            self._key = self._choose_key()
-        elif not (self.is_idempotent or self._key_source.is_supported):
-            # This member may only be lagging, so the call goes on to the next one.
-            raise Unavailable(f"{endpoint.url} does not support idempotency keys")
-
-        if self._key is None:
-            return super()._attempt(endpoint)
-        return self._send_hedged(endpoint)
-
-    def _choose_key(self) -> str | None:
-        if self._key_source.is_supported:
-            return self._own_key or self._key_source.new_key()
-        if self._own_key:
-            raise Unimplemented(NOT_SUPPORTED)
-        return None
 
     async def _query_and_attempt(self, endpoint: Endpoint) -> R:
         """Query whether the member supports idempotency keys, and then send the write.
@@ -122,13 +115,31 @@ class KeyedWrite(Write[Q, R]):
         """
         seconds = self._time_for_member(self._seconds_left)
         if len(self._pool.endpoints) > 1:
-            seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)
+            seconds = min(seconds, slow_seconds(self.timeout) * 2**self._query_timeouts)
         try:
             await self._key_source.refresh(endpoint, seconds)
         except DeadlineExceeded:
             self._query_timeouts += 1
             raise
-        return await self._send_with_key(endpoint)
+        return await self._choose_key_and_attempt(endpoint)
+
+    def _choose_key_and_attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        if self._retry_relies_on_key and not self._key_source.is_supported:
+            # This member may only be lagging, so the call goes on to the next one.
+            raise Unavailable(f"{endpoint.url} does not support idempotency keys")
+        if not self._may_have_been_applied:
+            self._key = self._choose_key()
+
+        if self._key is None:
+            return super()._attempt(endpoint)
+        return self._hedged_round_trip(endpoint)
+
+    def _choose_key(self) -> str | None:
+        if self._key_source.is_supported:
+            return self._own_key or self._key_source.new_key()
+        if self._own_key:
+            raise Unimplemented(NOT_SUPPORTED)
+        return None
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if self._key is None:
@@ -136,11 +147,11 @@ class KeyedWrite(Write[Q, R]):
 
         credentials = self._pool.credentials
         has_user = credentials is not None and credentials.token != ""
-        if self._uncertain_failure is None:
+        if self._retry_relies_on_key:
+            self._check_retry_is_recognised(has_user)
+        if not self._may_have_been_applied:
             self._cluster_id = self._key_source.cluster_id
             self._has_user = has_user
-        elif not self.is_idempotent:
-            self._check_retry_is_recognised(has_user)
 
         headers = self._headers() or []
         headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
@@ -164,30 +175,26 @@ class KeyedWrite(Write[Q, R]):
         """
         if self._key is None or isinstance(error, RateLimited):
             return super()._plan_retry(error, endpoint)
-        status = KvError(error.code, error.message)
-        if self._uncertain_failure is not None:
-            if not self._is_temporary(error, status):
-                return None
-        elif status == KEY_OUT_OF_TIME and not self._own_key:
-            # The key's timestamp was rejected: the machine was suspended, or the log time jumped. Query the time again.
-            self._key_source.forget()
-        else:
-            return super()._plan_retry(error, endpoint)
 
+        status = KvError(error.code, error.message)
+        if self._may_have_been_applied:
+            may_reveal_outcome = is_temporary(error) or status in (RESPONSE_DROPPED, NOT_SUPPORTED_FOR_LEARNER)
+            return self._start_short_backoff(error, endpoint) if may_reveal_outcome else None
+        if status == KEY_OUT_OF_TIME and not self._own_key:
+            self._key_source.forget()  # the machine was suspended, or the cluster's time jumped, so query it again
+            return self._start_short_backoff(error, endpoint)
+        return super()._plan_retry(error, endpoint)
+
+    def _start_short_backoff(self, error: ClientError, endpoint: Endpoint) -> float | None:
+        """Return the seconds until the next attempt, or None if the time is up or the client is closed."""
         if not self._seconds_left or self._pool.is_closed:
             return None
         if not isinstance(error, Unavailable):  # after `Unavailable`, the base class has already started the backoff
             self._pool.failed(endpoint)
-        return min(self._pool.wait_seconds(self._busy_endpoints), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
-
-    @staticmethod
-    def _is_temporary(error: ClientError, status: KvError) -> bool:
-        """Return whether the error is temporary, in which case a retry may still reveal the write's outcome."""
-        if isinstance(error, Unavailable | Overloaded):
-            return not isinstance(error, NoSpace)
-        return status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
+        return min(self._pool.wait_seconds(self.busy_endpoints), RETRY_SECONDS_MAX * random.uniform(0.5, 1.0))
 
     def _error_to_raise(self, error: ClientError) -> ClientError:
-        if self._key is not None and self.is_final_error(error):
+        """With a key, a final error is the result of all attempts, so the outcome is no longer unknown."""
+        if self._key is not None and is_final_error(error, self.is_idempotent):
             return error
         return super()._error_to_raise(error)

@@ -1,26 +1,27 @@
-"""Reconnects the long-lived streams: those of watches, keep-alives, workers and consumers."""
+"""Reconnects the long-lived streams: those of watches, keep-alives, workers and consumers.
+
+async def run_stream(endpoint):
+    call = endpoint.watch.Watch(requests, metadata=resumption.metadata)
+    async for message in resumption.messages(call):
+        resumption.succeeded()
+
+permanent_error = await resumption.run(run_stream, dial_timeout)
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar, final
 
-from kvstore.client.calls.attempts import is_refused_by_learner
 from kvstore.client.calls.credentials import TokenFile
-from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint
 from kvstore.client.calls.endpoints import EndpointPool, wait_for_quota, with_jitter
-from kvstore.client.calls.silence import POLLS_PER_HEARTBEAT, Silence
+from kvstore.client.calls.polled_reader import PolledReader
+from kvstore.client.calls.retry_rules import is_refused_by_learner, is_temporary
+from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER, Diversions
+from kvstore.client.calls.sick.silence import POLLS_PER_HEARTBEAT, SilenceTimer
 from kvstore.client.calls.statuses import rpc_error, to_client_error
-from kvstore.client.errors import (
-    ClientError,
-    NoSpace,
-    NotConnected,
-    Overloaded,
-    QuotaExceeded,
-    RateLimited,
-    Unavailable,
-)
+from kvstore.client.errors import ClientError, NotConnected, QuotaExceeded, RateLimited, Unavailable
 from kvstore.common.reserved import FREQUENT, HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import Code, Reason
 
@@ -32,6 +33,23 @@ OUTAGE_SECONDS: Final = 2.0
 LATE_TOKEN_SECONDS: Final = 60.0
 # A member without a leader gets no events, so "hasleader" makes it close the stream.
 STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, FREQUENT))
+
+
+@final
+class _Interruption:
+    """What has gone wrong since the stream's last message."""
+
+    def __init__(self, pool: EndpointPool) -> None:
+        self.began_at: float | None = None
+        self.token_refused_at: float | None = None  # when the token of a token file was first refused
+        self.diversions = Diversions(pool)  # the refusals with which unhealthy members have sent the stream elsewhere
+
+    def note_failure(self) -> float:
+        """Return the seconds since the first failure."""
+        now = _now()
+        if self.began_at is None:
+            self.began_at = now
+        return now - self.began_at
 
 
 @final
@@ -47,17 +65,16 @@ class Resumption:
         # Called with the reason once no member has served the stream for a while, and with None when one does again.
         self.on_outage: Callable[[ClientError | None], None] = lambda _: None
         self._pool = pool
-        self._endpoint = pool.preferred
         self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
-        self._failing_since: float | None = None  # the time of the first failure since the last message
-        # The time at which the token file's token was first refused, since the last message.
-        self._token_refused_since: float | None = None
-        self._has_ever_worked = False  # this stream or an earlier one has delivered a message
-        self._silence = Silence(pool)
+
+        self._endpoint = pool.preferred
         self._avoided_endpoint = self._endpoint
         self._avoids_until = 0.0
-        self._diversions = Diversions(pool)
+
+        self._has_ever_worked = False  # this stream or an earlier one has delivered a message
+        self._silence = SilenceTimer(pool)
+        self._interruption = _Interruption(pool)
 
     @property
     def has_responded(self) -> bool:
@@ -67,7 +84,7 @@ class Resumption:
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The metadata for the next stream."""
-        return (*STREAM_METADATA, MAY_FAIL_OVER) if self._diversions.are_allowed else STREAM_METADATA
+        return (*STREAM_METADATA, MAY_FAIL_OVER) if self._interruption.diversions.are_allowed else STREAM_METADATA
 
     async def run(self, run_stream: Callable[[Endpoint], Awaitable[None]], dial_timeout: float) -> ClientError:
         """Call `run_stream` again whenever its stream ends. Returns the first permanent error."""
@@ -94,39 +111,24 @@ class Resumption:
 
     async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
-        loop = asyncio.get_running_loop()
         endpoint = self._endpoint
-        read_timeout: asyncio.Timeout | None = None  # set while a read waits; only `poll` makes it expire
-        timer: asyncio.TimerHandle
-
-        def poll() -> None:
-            """Interrupt the pending read if the stream has been silent for too long."""
-            nonlocal timer
-            if read_timeout is not None and not read_timeout.expired():
-                is_given_up = self._silence.poll()
-                if is_given_up:
-                    read_timeout.reschedule(0)  # a time in the past, so the read raises TimeoutError
-            timer = loop.call_later(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, poll)
-
+        reader = PolledReader(call)
         self._silence.begin(endpoint)
-        poll()
         try:
-            while True:
-                async with asyncio.timeout(None) as read_timeout:
-                    message = await call.read()
-                read_timeout = None
-                if not message:  # EOF
-                    return
-                is_heartbeat = self._silence.heard(message)
-                if not is_heartbeat:
-                    yield message
+            with reader.polling(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, should_give_up=self._silence.poll):
+                while message := await reader.read():
+                    is_heartbeat = not message.ListFields()
+                    if is_heartbeat:
+                        self._silence.note_heartbeat(message)
+                    else:
+                        self._silence.note_message()
+                        yield message
         except TimeoutError:
             self.avoid(endpoint)
             raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None
         except rpc_error() as failure:
             raise to_client_error(failure, endpoint.url, mutation=False, is_stream=True) from None
         finally:
-            timer.cancel()
             with suppress(Exception):  # the channel or its event loop may be closed
                 call.cancel()
 
@@ -141,10 +143,10 @@ class Resumption:
         not send the stream back to this member.
         """
         self._avoided_endpoint = silent
-        self._avoids_until = asyncio.get_running_loop().time() + OUTAGE_SECONDS
+        self._avoids_until = _now() + OUTAGE_SECONDS
 
     def _endpoints_to_avoid(self) -> list[Endpoint]:
-        if asyncio.get_running_loop().time() >= self._avoids_until:
+        if _now() >= self._avoids_until:
             return []
         if isinstance(self.last_failure, NotConnected):  # the avoided member may be the only one within reach
             return []
@@ -158,44 +160,51 @@ class Resumption:
     def succeeded(self) -> None:
         """Note that the stream has delivered a message, which ends any outage."""
         self._pool.succeeded(self._endpoint)
-        self._token_refused_since = None
-        if self._failing_since is not None or not self._has_ever_worked:
-            self._failing_since = None
+        self._interruption.token_refused_at = None
+        if self._interruption.began_at is not None or not self._has_ever_worked:
+            self._interruption = _Interruption(self._pool)
             self._has_ever_worked = True
-            self._diversions = Diversions(self._pool)
             self.on_outage(None)
 
     async def wait_to_resume(self, error: ClientError) -> bool:
         """Wait until the next stream may be opened. Returns False if that would not help."""
         self.last_failure = error
-        now = asyncio.get_running_loop().time()
-        waits_for_quota = self._waits_for_quota or self._has_ever_worked
         if isinstance(error, RateLimited) and not self._is_urgent:
             await asyncio.sleep(with_jitter(error.retry_after))
-        elif isinstance(error, QuotaExceeded) and waits_for_quota:
+            await self._back_off()
+            return True
+        if isinstance(error, QuotaExceeded) and (self._waits_for_quota or self._has_ever_worked):
             await wait_for_quota(error)  # the broken stream may still count towards the quota
-        elif self._is_temporary(error):
-            self._pool.failed(self._endpoint)
-            if self._failing_since is None:
-                self._failing_since = now
-            # If an unhealthy member has asked the client to move to another, skip the backoff.
-            if await self._diversions.move_if_diverted(error, self._endpoint):
-                return True
-            if now >= self._failing_since + OUTAGE_SECONDS:
-                self.on_outage(error)
-        elif self._endpoint.wants_login(error) and self._handle_token_refusal(error, now):
-            self._pool.failed(self._endpoint)
-        else:
+            await self._back_off()
+            return True
+        if is_temporary(error) or is_refused_by_learner(error, self._pool):
+            await self._fail_over(error)
+            return True
+
+        was_token_rejected = self._endpoint.discard_token_if_rejected(error)
+        if not was_token_rejected:
             return False
+        may_get_new_token = self._note_token_refusal(error)
+        if may_get_new_token:
+            self._pool.failed(self._endpoint)
+            await self._back_off()
+        return may_get_new_token
+
+    async def _back_off(self) -> None:
         await asyncio.sleep(self._pool.wait_seconds(self._endpoints_to_avoid()))
-        return True
 
-    def _is_temporary(self, error: ClientError) -> bool:
-        if isinstance(error, Unavailable | Overloaded):
-            return not isinstance(error, NoSpace)
-        return is_refused_by_learner(error, self._pool)
+    async def _fail_over(self, error: ClientError) -> None:
+        """Turn to the next member, and report an outage if the failures have lasted long enough."""
+        self._pool.failed(self._endpoint)
+        failing_seconds = self._interruption.note_failure()
+        is_diverted = await self._interruption.diversions.move_if_diverted(error, self._endpoint)
+        if is_diverted:  # the member has asked the client to use another, which needs no backoff
+            return
+        if failing_seconds >= OUTAGE_SECONDS:
+            self.on_outage(error)
+        await self._back_off()
 
-    def _handle_token_refusal(self, error: ClientError, now: float) -> bool:
+    def _note_token_refusal(self, error: ClientError) -> bool:
         """Record that the token was refused, and return whether another attempt is worthwhile.
 
         With a password, a new login either yields a valid token or fails. A token file, however, may hold a token that
@@ -204,19 +213,23 @@ class Resumption:
         """
         if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
             return True
-        if self._token_refused_since is None:
-            self._token_refused_since = now
+        first_refused_at = self._interruption.token_refused_at
+        if first_refused_at is None:
+            self._interruption.token_refused_at = _now()
             return True
 
         is_replacement_late = self._has_ever_worked and error.reason_code == Reason.TOKEN_EXPIRED
         if not is_replacement_late:
             return False
-        if self._failing_since is None:
-            self._failing_since = now
+        self._interruption.note_failure()
         self.on_outage(error)
-        return now < self._token_refused_since + LATE_TOKEN_SECONDS
+        return _now() < first_refused_at + LATE_TOKEN_SECONDS
 
 
 async def requests_from(outbox: asyncio.Queue[T]) -> AsyncIterator[T]:
     while True:
         yield await outbox.get()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

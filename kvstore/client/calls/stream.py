@@ -1,19 +1,16 @@
 """The response to a streamed read."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator
+from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.calls.silence import POLL_SECONDS, Suspicion
+from kvstore.client.calls.polled_reader import PolledReader
+from kvstore.client.calls.sick.silence import POLL_SECONDS, HangProbe
 from kvstore.client.calls.statuses import rpc_error, to_client_error
-from kvstore.client.errors import (
-    CLIENT_CLOSED,
-    DeadlineExceeded,
-    Unavailable,
-)
+from kvstore.client.errors import CLIENT_CLOSED, DeadlineExceeded, Unavailable
 
 # A streamed read is resumed when its stream breaks. It raises the error instead if the stream breaks this many times
 # without delivering a new item.
@@ -27,7 +24,7 @@ class Stream:
         self._call = call
         self._endpoint = endpoint
         self._pool = pool
-        self._read_timeout: asyncio.Timeout | None = None  # set while a read waits
+        self._reader = PolledReader(call)
         # How long the pending read has waited. Each poll adds POLL_SECONDS, so a blocked event loop does not count.
         self._silent_seconds = 0.0
         # The next message to be yielded. At the end of the stream, this is gRPC's EOF marker, which is falsy.
@@ -37,43 +34,28 @@ class Stream:
         """Read the next message into `message`."""
         self._silent_seconds = 0.0
         try:
-            async with asyncio.timeout(timeout) as self._read_timeout:
-                self.message = await self._call.read()
+            self.message = await self._reader.read(deadline=asyncio.get_running_loop().time() + timeout)
         except asyncio.CancelledError:
-            if not self._pool.has_cancelled_call():
+            if not self._pool.was_cancelled_by_close():
                 raise
             raise Unavailable(CLIENT_CLOSED) from None
         except TimeoutError:
             self._call.cancel()
             self._pool.failed(self._endpoint)
             raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
-        finally:
-            self._read_timeout = None
 
-    @contextmanager
-    def leaving_hung_member(self, late_seconds: float) -> Iterator[None]:
+    def timing_out_if_hung(self, late_seconds: float) -> AbstractContextManager[None]:
         """Within the block, make a read time out early if its member hangs.
 
-        Once a read has waited for `late_seconds`, `Suspicion` sends cheap queries to find out whether the member hangs.
+        Once a read has waited for `late_seconds`, `HangProbe` sends cheap queries to find out whether the member hangs.
         """
-        loop = asyncio.get_running_loop()
-        suspicion = Suspicion(self._pool, self._endpoint)
-        timer: asyncio.TimerHandle
+        hang_probe = HangProbe(self._pool, self._endpoint)
 
-        def poll() -> None:
-            nonlocal timer
-            timer = loop.call_later(POLL_SECONDS, poll)
-            if self._read_timeout is None or self._read_timeout.expired():
-                return
+        def should_give_up() -> bool:
             self._silent_seconds += POLL_SECONDS
-            if suspicion.poll(is_late=self._silent_seconds > late_seconds):
-                self._read_timeout.reschedule(0)  # a time in the past, so the read raises TimeoutError
+            return hang_probe.poll(is_late=self._silent_seconds > late_seconds)
 
-        timer = loop.call_later(POLL_SECONDS, poll)
-        try:
-            yield
-        finally:
-            timer.cancel()
+        return self._reader.polling(POLL_SECONDS, should_give_up)
 
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
         """Yield the messages, waiting up to `timeout` seconds for each."""

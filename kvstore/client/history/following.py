@@ -1,21 +1,18 @@
 """Follows the history: past changes, and then new ones. A failover causes neither gaps nor duplicates."""
 
 import asyncio
-import math
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Final, final
+from typing import final
 
 from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoints import wait_for_quota
-from kvstore.client.calls.silence import LATE_SECONDS, SILENT_SECONDS
+from kvstore.client.calls.sick.silence import LATE_SECONDS, SILENT_SECONDS
 from kvstore.client.errors import DeadlineExceeded, QuotaExceeded, RevisionError, Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.types import Change
 from kvstore.pb import history_pb2 as pb
-
-_NEVER: Final = -math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,65 +30,93 @@ async def follow_lists(
     seen: a revision that the cluster is known to have reached.
     report: called with the warning of each message.
     """
-    now = asyncio.get_running_loop().time
-    progress = _Progress(request, seen)
-    responded_at = _NEVER
-    # Multiplies the time for which a stream may be silent. It doubles with each timeout, because a large message may
-    # need longer on a slow link.
-    limit_factor = 1
-    while True:
-        stream = await _open_follow(calls, request, timeout, responded_at)
-        opened_at = now()
-        silence_limit = timeout
-        if calls.may_have_alternative:  # leaving a silent member early helps only if there is another
-            silence_limit = limit_factor * SILENT_SECONDS  # a healthy member responds each second
+    progress = _Progress(cluster_revision=seen)
+    follower = _Follower(calls, request, timeout)
+    async with aclosing(follower.messages()) as messages:
+        async for message in messages:
+            progress.note_cluster_revision(message.header.revision)
+            report(message.warning)
 
-        try:
-            with stream.leaving_hung_member(limit_factor * LATE_SECONDS):
-                async with aclosing(stream.messages(min(silence_limit, timeout))) as messages:
-                    async for message in messages:
-                        responded_at = now()
-                        if responded_at > opened_at + silence_limit:
-                            limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
-                        progress.note_cluster_revision(message.header.revision)
-                        report(message.warning)
-                        for items in progress.take_new_items(message):
-                            yield items
-        except DeadlineExceeded:
-            limit_factor *= 2
-        except Unavailable:
-            if calls.is_closed:
-                raise
+            if changes := progress.take_new_changes(message):
+                yield list(changes)
+            if message.revision:  # all changes up to this revision have been sent
+                follower.resume_after(message.revision)
+            if message.caught_up and not progress.is_caught_up:
+                progress.is_caught_up = True
+                yield [CaughtUp(message.revision)]
 
 
-async def _open_follow(calls: Calls, request: pb.FollowRequest, timeout: float, responded_at: float) -> Stream:
-    """Open a stream, and retry until `timeout` seconds after `responded_at`, the time of the last response.
+@final
+class _Follower:
+    """Reads the responses to a request, and opens a new stream whenever one breaks or falls silent.
 
-    If there has been no response yet, errors are raised without a retry.
+    A healthy member responds each second. After LATE_SECONDS of silence, the client probes the member, and leaves it if
+    it hangs. After SILENT_SECONDS, the client leaves it in any case, provided that there may be another member.
     """
-    now = asyncio.get_running_loop().time
-    while True:
-        try:
-            return await calls.open(lambda e: e.history.Follow, request, timeout, is_prompt=True)
-        except QuotaExceeded as error:
-            if responded_at == _NEVER:
-                raise
-            await wait_for_quota(error)  # the broken stream may still count towards the quota
-            responded_at = now()
-        except Unavailable:
-            if calls.is_closed or now() >= responded_at + timeout:
-                raise
+
+    def __init__(self, calls: Calls, request: pb.FollowRequest, timeout: float) -> None:
+        self._calls = calls
+        self._request = request
+        self._timeout = timeout
+        self._responded_at: float | None = None
+        # Multiplies both limits. It doubles with each timeout, because a large message may need longer on a slow link.
+        self._limit_factor = 1
+
+    def resume_after(self, revision: int) -> None:
+        """Make the next stream start after this revision."""
+        self._request.from_revision = revision + 1
+        self._request.from_time = 0
+
+    async def messages(self) -> AsyncGenerator[pb.FollowResponse, None]:
+        while True:
+            stream = await self._open()
+            try:
+                async with aclosing(self._read(stream)) as messages:
+                    async for message in messages:
+                        yield message
+            except DeadlineExceeded:
+                self._limit_factor *= 2
+            except Unavailable:
+                if self._calls.is_closed:
+                    raise
+
+    async def _open(self) -> Stream:
+        """Open a stream. If there has ever been a response, retry until the timeout has passed since the last one."""
+        while True:
+            try:
+                return await self._calls.open(lambda e: e.history.Follow, self._request, self._timeout, is_prompt=True)
+            except QuotaExceeded as error:
+                if self._responded_at is None:
+                    raise
+                await wait_for_quota(error)  # the broken stream may still count towards the quota
+                self._responded_at = _now()
+            except Unavailable:
+                has_time_left = self._responded_at is not None and _now() < self._responded_at + self._timeout
+                if self._calls.is_closed or not has_time_left:
+                    raise
+
+    async def _read(self, stream: Stream) -> AsyncGenerator[pb.FollowResponse, None]:
+        """Yield the messages of one stream. Raises DeadlineExceeded if it falls silent."""
+        opened_at = _now()
+        silence_limit = self._limit_factor * SILENT_SECONDS if self._calls.may_have_alternative else self._timeout
+
+        with stream.timing_out_if_hung(self._limit_factor * LATE_SECONDS):
+            async with aclosing(stream.messages(min(silence_limit, self._timeout))) as messages:
+                async for message in messages:
+                    self._responded_at = _now()
+                    if self._responded_at > opened_at + silence_limit:
+                        self._limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
+                    yield message
 
 
 @final
 class _Progress:
-    """Remembers what has been delivered, and keeps the request at the point where a new stream must resume."""
+    """Remembers what has been delivered, because a new stream may repeat the first changes of a revision."""
 
-    def __init__(self, request: pb.FollowRequest, cluster_revision: int) -> None:
-        self._request = request
+    def __init__(self, cluster_revision: int) -> None:
         self._cluster_revision = cluster_revision
         self._offset = (0, 0)  # the last delivered change: its revision, and its position (`sub`) in that revision
-        self._is_caught_up = False
+        self.is_caught_up = False
 
     def note_cluster_revision(self, revision: int) -> None:
         """Remember the revision in a response's header, which is 0 if it has none. Raises if it has decreased."""
@@ -99,18 +124,15 @@ class _Progress:
             raise RevisionError(f"the cluster has gone back from revision {self._cluster_revision}, as after a restore")
         self._cluster_revision = max(self._cluster_revision, revision)
 
-    def take_new_items(self, message: pb.FollowResponse) -> Iterator[list[Change | CaughtUp]]:
-        """Yield what has not been delivered yet, and move the request's start past this message."""
+    def take_new_changes(self, message: pb.FollowResponse) -> list[Change]:
+        """Return the changes that have not been delivered yet, and count them as delivered."""
         changes = map(Change.of, message.changes)
         new_changes = [change for change in changes if (change.revision, change.sub) > self._offset]
         if new_changes:
             last = new_changes[-1]
             self._offset = (last.revision, last.sub)
-            yield list(new_changes)
+        return new_changes
 
-        if message.revision:  # all changes up to this revision have been sent
-            self._request.from_revision = message.revision + 1
-            self._request.from_time = 0
-        if message.caught_up and not self._is_caught_up:
-            self._is_caught_up = True
-            yield [CaughtUp(message.revision)]
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

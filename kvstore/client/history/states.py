@@ -1,14 +1,19 @@
-"""Streams of the keys at a past revision, and of the differences between two revisions."""
+"""Streams of the keys at a past revision, and of the differences between two revisions.
 
-from collections.abc import AsyncIterator, Callable, Iterable
+`Client.state_at` and `Client.diff` create a `Past`, call its `open` to learn the revisions, and return it inside
+`PastKeys` or `Differences`. If the stream breaks during iteration, `Past` resumes after the last key on another member.
+"""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, final
 
-from kvstore.client.calls import BREAKS_MAX, Calls, Stream
+from kvstore.client.calls import Calls, Stream
 from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.errors import Unavailable
 from kvstore.client.logs import warn
+from kvstore.client.range_streams import RangeCursor
 from kvstore.client.types import KeyValue
 from kvstore.pb import history_pb2 as pb
 
@@ -49,53 +54,46 @@ class Past(Generic[T]):
         self._request = request
         self._timeout = timeout
         self._items_in = items
-        self._stream: Stream | None = None
-        self._items_left = request.limit  # meaningless if the limit is 0, which means no limit
+        self._cursor = RangeCursor(request)
+        self._unread_stream: Stream | None = None  # opened, but not yet taken by an iteration
         self.more = False  # set after iteration if the limit truncated the result
 
     async def open(self) -> Any:
         """Open the stream and return its first message, which names the revisions being read."""
-        self._stream = await self._calls.open(self._method, self._request, self._timeout)
-        warn(self._stream.message.warning)
-        return self._stream.message
+        stream = await self._calls.open(self._method, self._request, self._timeout)
+        self._unread_stream = stream
+        warn(stream.message.warning)
+        return stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        breaks = 0  # how many consecutive streams have broken without delivering a new item
         while True:
-            assert self._stream is not None, "iterated over twice"
-            stream = self._stream
-            self._stream = None
-            last_key = b""  # empty until this stream has delivered an item
             try:
-                async with aclosing(stream.messages(self._timeout)) as messages:
-                    async for message in messages:
-                        self.more = message.more
-                        for item in self._items_in(message):
-                            last_key = item.key  # type: ignore[attr-defined]
-                            self._items_left -= 1
-                            yield item
+                async with aclosing(self._read_stream()) as items:
+                    async for item in items:
+                        yield item
                 return
-            except Unavailable:
-                if last_key:
-                    breaks = 0
-                    if not self._continue_after(last_key):
-                        return
-                else:
-                    breaks += 1
-                    if breaks >= BREAKS_MAX:
-                        raise
+            except Unavailable as error:
+                if self._cursor.has_read_only_key:
+                    return
+                if self._cursor.is_at_limit:
+                    self.more = True  # the stream broke just at the limit, so assume that more keys follow
+                    return
+                self._cursor.resume_or_raise(error)
                 await self.open()
 
-    def _continue_after(self, key: bytes) -> bool:
-        """Narrow the request to the keys after `key`. Returns False if there is nothing left to read."""
-        if not self._request.range_end:  # the request is for a single key
-            return False
-        if self._request.limit and not self._items_left:
-            self.more = True  # the stream broke just at the limit, so assume that more keys follow
-            return False
-        self._request.key = key + b"\0"  # the smallest key after `key`
-        self._request.limit = max(self._items_left, 0)
-        return True
+    async def _read_stream(self) -> AsyncGenerator[T, None]:
+        """Yield the items of the stream that was opened last."""
+        stream = self._unread_stream
+        assert stream is not None, "iterated over twice"
+        self._unread_stream = None
+
+        async with aclosing(stream.messages(self._timeout)) as messages:
+            async for message in messages:
+                self.more = message.more
+                items = list(self._items_in(message))
+                self._cursor.advance(items)
+                for item in items:
+                    yield item
 
 
 @final

@@ -21,7 +21,7 @@ class RecipeCalls:
         Several locks and elections can share one session.
         """
         session = Session(cast(KeysAndLeases, self), ttl)
-        session._logs_loss = True
+        session._warns_of_unseen_loss = True
         return session
 
     def lock(

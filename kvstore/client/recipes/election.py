@@ -54,9 +54,9 @@ class Election(LockBase):
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
         if self._contender is None:
             name = to_bytes(self._name)
-            if name in self._session._locks:
+            if name in self._session._lock_names:
                 warn(f"this session already campaigns in {name!r}, so both lead; call `election` with a new session")
-            self._session._locks.append(name)
+            self._session._lock_names.append(name)
 
         contender = self._contender = Contender(self._session, self._name)
         try:
@@ -77,7 +77,7 @@ class Election(LockBase):
         if contender is None:
             return
         self._contender = None
-        self._session._locks.remove(to_bytes(self._name))
+        self._session._lock_names.remove(to_bytes(self._name))
 
         was_elected = contender.header is not None
         has_lost_leadership = was_elected and self._session.is_lost

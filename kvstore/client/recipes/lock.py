@@ -48,7 +48,7 @@ class Lock(LockBase):
 
     async def __aenter__(self) -> Self:
         name = to_bytes(self._name)
-        locks = self._session._locks
+        locks = self._session._lock_names
         if name in locks:
             warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
 

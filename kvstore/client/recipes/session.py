@@ -1,6 +1,12 @@
 """Sessions: a lease that is kept alive in the background, as in etcd's Go client (client/v3/concurrency).
 
 Locks and elections attach their keys to a session, so that the keys are deleted when their owner disappears.
+
+    async with client.session(ttl=10) as session:
+        await client.put("workers/7", "up", lease=session.lease)
+        await session.run(serve())  # cancels `serve` if the lease is lost
+
+If a program leaves such a block without having seen that the lease was lost, the session logs a warning.
 """
 
 import asyncio
@@ -38,10 +44,11 @@ class Session:
         self.lease = 0  # the lease id, which `put` takes to attach a key to the session
         self._ttl = ttl
         self._outlasts_outages = outlasts_outages
-        self._kept: KeepAlive | None = None
+        self._kept: KeepAlive | None = None  # renews the lease, once the session is entered
         self._stack = AsyncExitStack()
-        self._locks: list[bytes] = []  # the names of the locks and elections that use this session
-        self._logs_loss = False  # whether to log a loss on exit; cleared once the program has learned of the loss
+        self._lock_names: list[bytes] = []  # `Lock` and `Election` list themselves here, to detect a name used twice
+        self._warns_of_unseen_loss = False  # `Client.session` turns this on; the library's own sessions do not warn
+        self._is_loss_seen = False  # `is_lost`, `lost` or `run` has reported the loss to the program
 
     async def __aenter__(self) -> Self:
         self.lease = await self._grant()
@@ -56,14 +63,19 @@ class Session:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if self._logs_loss and self.is_lost and not self._is_client_closed:
+        would_warn = self._warns_of_unseen_loss and not self._is_loss_seen
+        if would_warn and self.is_lost and not self._is_client_closed:
             log.warning("the session was lost before its block ended; its keys may have expired", lease=self.lease)
         await self._stack.aclose()
 
     async def _grant(self) -> int:
-        if not self._outlasts_outages:
-            return (await self.client.lease_grant(self._ttl)).id
-        # A worker must be able to start during a NOSPACE alarm, so mark this lease request as a worker's.
+        if self._outlasts_outages:  # workers and subscribers use such sessions
+            return await self._grant_worker_lease()
+        lease = await self.client.lease_grant(self._ttl)
+        return lease.id
+
+    async def _grant_worker_lease(self) -> int:
+        """Request a lease that the cluster grants even during a NOSPACE alarm, when workers must still start."""
         header = ("request-id", WORKER_LEASE)
         request = LeaseGrantRequest(TTL=self._ttl)
         response = await self.client._calls.mutate(
@@ -81,14 +93,14 @@ class Session:
         if self._kept is None:
             return True
         if self._kept.is_lost:
-            self._logs_loss = False
+            self._is_loss_seen = True
         return self._kept.is_lost
 
     @property
     def _is_client_closed(self) -> bool:
         return self.client._pool.is_closed
 
-    def _check_client(self) -> None:
+    def _raise_if_client_closed(self) -> None:
         if self._is_client_closed:
             raise SessionExpired(CLIENT_CLOSED)
 
@@ -96,25 +108,30 @@ class Session:
         """Wait until `is_lost` is True. Leaving the block does not end the wait."""
         if self._kept is not None:
             await self._kept.lost()
-            self._logs_loss = False
+            self._is_loss_seen = True
 
     async def run(self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
         task = asyncio.ensure_future(work)
-        # Wait for the keep-alive's event directly. `self.lost` would record that the program knows of the loss, which
-        # is not true if `work` finishes at the same time.
-        lost = asyncio.ensure_future(self.lost() if self._kept is None else self._kept._lost.wait())
+        lost = asyncio.ensure_future(self._wait_for_unseen_loss())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
-            if not task.done() or task.cancelled():
-                self._check_client()  # a closed client is the more precise error
-            if not task.done():
-                self._logs_loss = False
-                raise SessionExpired("the session expired while waiting")
-            return task.result()
+            if task.cancelled():
+                self._raise_if_client_closed()  # closing the client may be what has cancelled the work
+            if task.done():
+                return task.result()
+
+            self._raise_if_client_closed()  # a closed client is the more precise error
+            self._is_loss_seen = True
+            raise SessionExpired("the session expired while waiting")
         finally:
             task.cancel()
             lost.cancel()
+
+    async def _wait_for_unseen_loss(self) -> None:
+        """Wait like `lost`, but leave the loss unseen: if the work finishes at the same time, `run` does not raise."""
+        if self._kept is not None:
+            await self._kept.lost()
 
     async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry an idempotent call until a member responds. Raises `SessionExpired` if the session is lost first."""

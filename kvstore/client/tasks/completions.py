@@ -28,7 +28,7 @@ class CompletionBatcher:
         fits_batch = timeout is None and request.ByteSize() <= COMPLETION_BYTES_MAX
         # While a member hangs behind a load balancer, each request is sent twice and so needs an idempotency key.
         # CompleteMany does not support such keys.
-        if not fits_batch or self._calls.meets_hung_member():
+        if not fits_batch or self._calls.has_hung_member_behind_balancer():
             return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:

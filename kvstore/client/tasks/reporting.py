@@ -7,7 +7,7 @@ from typing import Final
 from kvstore.client import tracing
 from kvstore.client.commits import require_features, txn_result
 from kvstore.client.errors import PreconditionFailed, Unimplemented
-from kvstore.client.task_ids import new_id, stores_ids, warn_if_reused
+from kvstore.client.task_ids import mentions_skippable_task_id, new_id, warn_if_reused
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.completions import CompletionBatcher
 from kvstore.client.tasks.records import (
@@ -69,7 +69,7 @@ class ReportingCalls(TaskCallsBase):
             **await self._txn_field(txn, timeout),
         )
         # If the program stores the id of a task that is skipped for its unique key, the cluster must resolve that id.
-        request.stores_ids = stores_ids(request)
+        request.stores_ids = mentions_skippable_task_id(request)
 
         # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
         # retry would still be accepted, and would run the branch again.
@@ -148,6 +148,6 @@ class ReportingCalls(TaskCallsBase):
             return await self._write_without_key(lambda e: e.tasks.Complete, request, timeout=None)
         if request.tasks:
             await require_features(self._calls, request.tasks, request=None, timeout=None)
-            request.stores_ids = stores_ids(request)
+            request.stores_ids = mentions_skippable_task_id(request)
         with tracing.sending(request, self._calls):
             return await self._completions.complete(request, timeout=None)

@@ -103,7 +103,7 @@ class SubscriptionSession(Session):
         return self._is_client_closed
 
     def raise_if_client_closed(self) -> None:
-        self._check_client()
+        self._raise_if_client_closed()
 
     async def _grant(self) -> int:
         return await retry_rate_limited(super()._grant)

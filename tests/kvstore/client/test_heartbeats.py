@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from kvstore.client import Client
-from kvstore.client.calls import resumption, silence
+from kvstore.client.calls import resumption
+from kvstore.client.calls.sick import silence
 from kvstore.client.tasks.work import WorkStream
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS

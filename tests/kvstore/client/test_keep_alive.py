@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvstore.client import Client, keep_alive
+from kvstore.client import Client, keep_alive, lease_hub
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.kvstore.client.fake import FakeMember
 
@@ -16,7 +16,7 @@ class SlowLeases(rpc_pb2_grpc.LeaseServicer):
 
 
 async def test_lease_is_renewed_if_every_response_takes_longer_than_the_first_timeout(monkeypatch):
-    monkeypatch.setattr(keep_alive, "RESPONSE_SECONDS_MAX", keep_alive.POLL_SECONDS)
+    monkeypatch.setattr(keep_alive, "RESPONSE_SECONDS_MAX", lease_hub.POLL_SECONDS)
     member = FakeMember()
     rpc_pb2_grpc.add_LeaseServicer_to_server(SlowLeases(), member.server)
     async with member, Client(member.url, timeout=30, dial_timeout=30) as client, client.lease_keep_alive(7) as lease:

@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.client import Client, errors
 from kvstore.client.calls import hedge
-from kvstore.client.calls.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.calls.hedge_limit import TRIALS_MAX
-from kvstore.client.calls.silence import LATE_SECONDS, POLL_SECONDS, QUICK_ATTEMPTS, Silence
+from kvstore.client.calls.sick.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
+from kvstore.client.calls.sick.hedge_limit import TRIALS_MAX
+from kvstore.client.calls.sick.silence import EARLY_GIVE_UPS_MAX, LATE_SECONDS, POLL_SECONDS, SilenceTimer
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.calls.stream import Stream
 from kvstore.common.idempotency import RETENTION_MS
@@ -69,7 +69,7 @@ class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthService
 
 @pytest.mark.parametrize("call", CALLS)
 async def test_call_leaves_a_slow_member_and_skips_an_unreachable_one(call, monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.diversions.CONNECT_SECONDS", 60)
+    monkeypatch.setattr("kvstore.client.calls.sick.diversions.CONNECT_SECONDS", 60)
     [unused] = free_ports(1)
     async with (
         FakeMember(slow) as first,
@@ -103,11 +103,11 @@ async def test_read_fails_over_from_a_learner():
 
 @pytest.mark.parametrize(("call", "user"), [("put", ""), ("range", ""), ("submit", ""), ("get", "root")])
 async def test_calls_pass_a_hung_member_behind_a_load_balancer(call, user, monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.hangs.MEMORY_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.client.calls.sick.hangs.MEMORY_SECONDS", 3600)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, 1, 2) as balancer, Client(balancer.url, user=user, password=user, **PATIENT) as client:
         await CALLS[call](client)
-        await until(client._pool.has_alternative)
+        await until(client._pool.probe_for_alternative)
         monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
         for _ in range(6):
             await CALLS[call](client)
@@ -121,7 +121,7 @@ async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_
     denied = refuse(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
     scripts = iter([denied, hang if is_other_silent else denied])
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
-    monkeypatch.setattr("kvstore.client.calls.balancer.PAIR_SECONDS", 0.01 if is_other_silent else 60)
+    monkeypatch.setattr("kvstore.client.calls.sick.balancer.PAIR_SECONDS", 0.01 if is_other_silent else 60)
     async with FakeMember(respond) as proxy, Client(proxy.url, **PATIENT) as client:
         client._pool.preferred.balancer.is_present = True
         client._pool.preferred.balancer.has_hung_member = lambda: True
@@ -131,7 +131,7 @@ async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_
 
 
 async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.balancer.PROBES", 20)
+    monkeypatch.setattr("kvstore.client.calls.sick.balancer.PROBES", 20)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, *[1] * 100) as member, Client(member.url, **PATIENT) as client:
         reading = asyncio.create_task(client.get("key"))
@@ -142,7 +142,7 @@ async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
 
 async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slow(monkeypatch):
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
-    monkeypatch.setattr("kvstore.client.calls.hangs.BURST_ROUNDS", 0)
+    monkeypatch.setattr("kvstore.client.calls.sick.hangs.BURST_ROUNDS", 0)
     async with Balancer(HUNG) as proxy, Client(proxy.url, **PATIENT) as client:
         balancer = client._pool.preferred.balancer
         balancer.is_present = True
@@ -191,7 +191,7 @@ async def test_wait_for_a_task_may_use_its_whole_timeout_at_a_healthy_member(mon
 def seconds_until_given_up(silence, heartbeat=None):
     silence.begin(Mock())
     if heartbeat is not None:
-        assert silence.heard(rpc_pb2.WatchResponse.FromString(heartbeat))
+        silence.note_heartbeat(rpc_pb2.WatchResponse.FromString(heartbeat))
     return POLL_SECONDS * next(polls for polls in count(1) if silence.poll())
 
 
@@ -201,18 +201,18 @@ def seconds_until_given_up(silence, heartbeat=None):
 )
 async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_member(urls, heartbeat, seconds):
     pool = EndpointPool(urls, None)
-    pool.hangs_at = Mock(return_value=False)
-    silence = Silence(pool)
+    pool.probe_for_hang = Mock(return_value=False)
+    silence = SilenceTimer(pool)
     assert [seconds_until_given_up(silence, heartbeat) for _ in range(2)] == [seconds, 2 * seconds]
 
 
 async def test_new_streams_get_only_a_moment_while_a_member_hangs_behind_a_balancer():
     pool = EndpointPool("a:1,b:1", None)
     pool.preferred.balancer.has_hung_member = lambda: True
-    pool.hangs_at = Mock(return_value=False)
-    silence = Silence(pool)
-    waits = [seconds_until_given_up(silence) for _ in range(QUICK_ATTEMPTS + 2)]
-    assert waits == [*[POLL_SECONDS] * QUICK_ATTEMPTS, 2.5, 5]
+    pool.probe_for_hang = Mock(return_value=False)
+    silence = SilenceTimer(pool)
+    waits = [seconds_until_given_up(silence) for _ in range(EARLY_GIVE_UPS_MAX + 2)]
+    assert waits == [*[POLL_SECONDS] * EARLY_GIVE_UPS_MAX, 2.5, 5]
 
 
 @pytest.mark.parametrize(
@@ -234,21 +234,21 @@ def test_end_of_a_stream(code, text, reason, expected):
 
 @pytest.mark.parametrize("was_late", [False, True])
 def test_stream_leaves_a_hung_member_that_still_sends_late_heartbeats(was_late):
-    pool = Mock(hangs_at=Mock(return_value=False))
+    pool = Mock(probe_for_hang=Mock(return_value=False))
     heartbeat = rpc_pb2.WatchResponse.FromString(FREQUENT_HEARTBEAT)
-    silence = Silence(pool)
-    silence.heard(heartbeat)
+    silence = SilenceTimer(pool)
+    silence.note_heartbeat(heartbeat)
     for _ in range(int(LATE_SECONDS / POLL_SECONDS) + was_late):
         assert not silence.poll()
-    silence.heard(heartbeat)
-    pool.hangs_at.return_value = True
+    silence.note_heartbeat(heartbeat)
+    pool.probe_for_hang.return_value = True
     assert silence.poll() is was_late
 
 
 async def test_streamed_read_leaves_a_hung_member_before_its_timeout():
-    pool = Mock(hangs_at=Mock(return_value=True))
+    pool = Mock(probe_for_hang=Mock(return_value=True))
     stream = Stream(Mock(read=asyncio.Event().wait), Mock(), pool)
-    with stream.leaving_hung_member(late_seconds=0), pytest.raises(errors.DeadlineExceeded):
+    with stream.timing_out_if_hung(late_seconds=0), pytest.raises(errors.DeadlineExceeded):
         await stream.fetch(3600)
 
 
@@ -264,9 +264,11 @@ async def test_only_a_few_slow_calls_are_hedged_until_one_hedge_wins(monkeypatch
         FakeMember(respond_later) as second,
         Client([first.url, second.url], **PATIENT) as client,
     ):
-        client._pool.hangs_at = Mock(return_value=False)
+        client._pool.probe_for_hang = Mock(return_value=False)
         reads = asyncio.gather(*[client.get("key") for _ in range(3 * TRIALS_MAX)])
-        await until(lambda: client._pool.hangs_at.call_count > 4 * TRIALS_MAX and len(second.arrived) >= TRIALS_MAX)
+        await until(
+            lambda: client._pool.probe_for_hang.call_count > 4 * TRIALS_MAX and len(second.arrived) >= TRIALS_MAX
+        )
         assert len(second.arrived) == TRIALS_MAX
         may_respond.set()
         await reads

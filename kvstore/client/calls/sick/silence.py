@@ -27,14 +27,14 @@ SILENT_SECONDS: Final = 2.5  # the allowed silence if the heartbeats are frequen
 MISSED_HEARTBEATS: Final = 3  # in all other cases, the allowed silence is this many times HEARTBEAT_SECONDS
 # While a member hangs behind a load balancer, a new stream is given up if it has had no message by its first poll. This
 # happens to at most this many consecutive streams.
-QUICK_ATTEMPTS: Final = 8
+EARLY_GIVE_UPS_MAX: Final = 8
 LATE_SECONDS: Final = 1.25  # a frequent heartbeat is late after this much silence
-SUSPICION_POLLS: Final = 6  # how many polls check for a hang after a late message; probes need that long
+PROBING_POLLS: Final = 6  # how many polls check for a hang after a late message; probes need that long
 PROBE_INTERVAL_SECONDS: Final = 1.0
 
 
 @final
-class Suspicion:
+class HangProbe:
     """Probes a stream's member after a late message.
 
     A member that gets hardly any CPU time still sends a heartbeat now and then, but it takes long to notice its own
@@ -49,18 +49,18 @@ class Suspicion:
     def poll(self, is_late: bool) -> bool:
         """Return whether a message was recently late, and the member hangs while another works."""
         if is_late:
-            self._polls_left = SUSPICION_POLLS
+            self._polls_left = PROBING_POLLS
         if not self._polls_left:
             return False
         self._polls_left -= 1
-        return self._pool.hangs_at(self._endpoint, PROBE_INTERVAL_SECONDS)
+        return self._pool.probe_for_hang(self._endpoint, PROBE_INTERVAL_SECONDS)
 
 
 @dataclass(slots=True)
 class _StreamState:
     """What is known about the current stream."""
 
-    suspicion: Suspicion
+    hang_probe: HangProbe
     silent_seconds: float = 0.0
     has_responded: bool = False
     has_heartbeats: bool = False
@@ -68,7 +68,7 @@ class _StreamState:
 
 
 @final
-class Silence:
+class SilenceTimer:
     """Times a stream, and the streams that replace it after reconnects."""
 
     def __init__(self, pool: EndpointPool) -> None:
@@ -76,9 +76,9 @@ class Silence:
         # Multiplies the allowed silence. It doubles with each timeout, because on a slow link a large message may delay
         # the heartbeats behind it.
         self._limit_factor = 1
-        self._quick_attempts = 0  # the streams in a row that were given up early because of a hung member
+        self._early_give_ups = 0  # the streams in a row that were given up early because of a hung member
 
-        self._stream = _StreamState(Suspicion(pool, pool.preferred))
+        self._stream = _StreamState(HangProbe(pool, pool.preferred))
 
     @property
     def has_responded(self) -> bool:
@@ -86,17 +86,16 @@ class Silence:
 
     def begin(self, endpoint: Endpoint) -> None:
         """Begin to time a new stream."""
-        self._stream = _StreamState(Suspicion(self._pool, endpoint))
+        self._stream = _StreamState(HangProbe(self._pool, endpoint))
 
-    def heard(self, message: Any) -> bool:
-        """Take note of a message, and return whether it is a heartbeat."""
+    def note_message(self) -> None:
+        """Note that a message of any kind has arrived."""
         self._stream.silent_seconds = 0.0
         self._stream.has_responded = True
-        self._quick_attempts = 0
-        is_heartbeat = not message.ListFields()
-        if not is_heartbeat:
-            return False
+        self._early_give_ups = 0
 
+    def note_heartbeat(self, message: Any) -> None:
+        self.note_message()
         # The first heartbeat is sent before any data, so only a later heartbeat shows that no large message is holding
         # up the stream.
         if self._stream.has_heartbeats:
@@ -104,38 +103,41 @@ class Silence:
         self._stream.has_heartbeats = True
         # A member marks frequent heartbeats with an undeclared field, which `ListFields` omits but `ByteSize` counts.
         self._stream.has_slow_heartbeats = not message.ByteSize()
-        return True
 
     def poll(self) -> bool:
         """Count a poll without a message, and return whether the stream should be given up."""
-        if self._stream.has_responded and not self._stream.has_heartbeats:
+        stream = self._stream
+        if stream.has_responded and not stream.has_heartbeats:
             return False  # this server sends no heartbeats, so silence is normal
-        self._stream.silent_seconds += POLL_SECONDS
-        if self._probe_balancer_for_hang():
-            self._quick_attempts += 1
-            return True
+        stream.silent_seconds += POLL_SECONDS
 
-        is_silent = self._stream.silent_seconds >= self._limit_factor * self._allowed_silence()
-        if is_silent or self._stream.suspicion.poll(self._is_late):
+        # Case 1: a load balancer may have given this new stream to a hung member.
+        if not stream.has_responded and self._early_give_ups < EARLY_GIVE_UPS_MAX:
+            has_hung_member = self._probe_balancer()
+            if has_hung_member:
+                self._early_give_ups += 1
+                return True
+
+        # Case 2: the silence has reached its limit.
+        scaled_silence = stream.silent_seconds / self._limit_factor
+        is_late = not stream.has_slow_heartbeats and scaled_silence > LATE_SECONDS
+        has_other_member = False
+        if is_late:  # probes cost requests, so the search for another member does not begin earlier
+            has_other_member = self._pool.probe_for_alternative()
+        limit = SILENT_SECONDS if has_other_member else MISSED_HEARTBEATS * HEARTBEAT_SECONDS
+        if scaled_silence >= limit:
             self._limit_factor *= 2
             return True
-        return False
 
-    @property
-    def _is_late(self) -> bool:
-        return not self._stream.has_slow_heartbeats and self._stream.silent_seconds > self._limit_factor * LATE_SECONDS
+        # Case 3: the member hangs.
+        is_hung = stream.hang_probe.poll(is_late)
+        if is_hung:
+            self._limit_factor *= 2
+        return is_hung
 
-    def _probe_balancer_for_hang(self) -> bool:
-        """Return whether a load balancer may have given this stream to a hung member, and probe for such a member."""
-        if self._stream.has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
-            return False
+    def _probe_balancer(self) -> bool:
+        """Probe the members behind a load balancer, and return whether earlier probes have found one that hangs."""
         balancer = self._pool.preferred.balancer
         if balancer.is_present:
             balancer.probe()
         return balancer.has_hung_member()
-
-    def _allowed_silence(self) -> float:
-        """Return the seconds of silence that are allowed."""
-        if self._is_late and self._pool.has_alternative():
-            return SILENT_SECONDS
-        return MISSED_HEARTBEATS * HEARTBEAT_SECONDS

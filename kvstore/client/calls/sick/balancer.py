@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar, final
 
-from kvstore.client.calls.hangs import PROBE_SECONDS, ROUND_SECONDS, HangDetector, Query
-from kvstore.client.calls.statuses import rpc_error
-from kvstore.errors import Reason, reason_of
+from kvstore.client.calls.sick.hangs import PROBE_SECONDS, ROUND_SECONDS, HangDetector, Query
+from kvstore.client.calls.statuses import error_of, rpc_error
+from kvstore.errors import KvError, Reason, reason_of
 
 T = TypeVar("T")
 
@@ -86,6 +86,30 @@ class Balancer:
                 self.probe()
         finally:
             first.cancel()
+
+
+async def send_pair(send: Callable[[], Awaitable[T]], on_uncertain: Callable[[], None]) -> T:
+    """Send a request twice, and return the first successful response.
+
+    on_uncertain: called before raising an error that only one copy has got. The other copy may have been applied.
+    """
+    statuses: list[KvError] = []
+
+    async def receive(response: Awaitable[T]) -> T:
+        try:
+            return await response
+        except rpc_error() as failure:
+            statuses.append(error_of(failure))
+            raise
+
+    pair = [receive(send()), receive(send())]
+    try:
+        return await first_success(pair)
+    except rpc_error() as failure:
+        have_both_failed_alike = statuses.count(error_of(failure)) == len(pair)
+        if not have_both_failed_alike:
+            on_uncertain()
+        raise
 
 
 async def first_success(responses: Sequence[Awaitable[T]]) -> T:

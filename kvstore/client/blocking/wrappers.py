@@ -1,0 +1,150 @@
+"""Blocking forms of context managers, iterators, and methods that return further asynchronous objects.
+
+    class SyncWatch(BlockingContext[Watch]): ...               # `with` instead of `async with`
+
+    class SyncClient(Blocking[Client]):
+        history = iterating(Client.history)                    # `for` instead of `async for`
+        watch = wrapping_result(Client.watch, SyncWatch)       # returns a SyncWatch instead of a Watch
+
+In each wrapper, `self._reach()` returns the background loop's thread and the asynchronous object, called the *target*.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from types import TracebackType
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
+
+from kvstore.client.blocking import Blocking, LoopThread, loop_thread, named_like
+from kvstore.client.logs import caller_context
+
+A = TypeVar("A")  # the asynchronous object
+P = ParamSpec("P")  # the parameters of its method
+R = TypeVar("R")  # the result of that method
+S = TypeVar("S")  # the blocking form of that result
+C_co = TypeVar("C_co", bound=AbstractAsyncContextManager[Any], covariant=True)
+
+READ_AHEAD_MAX: Final = 100
+
+
+class BlockingContext(Blocking[C_co]):
+    """A blocking wrapper around an async context manager."""
+
+    def __enter__(self) -> Self:
+        thread, target = self._reach()
+        is_entered = False
+
+        async def enter() -> None:
+            nonlocal is_entered
+            await target.__aenter__()
+            is_entered = True
+
+        try:
+            thread.run(enter())
+        except BaseException as error:
+            # The time limit of a task can interrupt this thread just after `enter` has succeeded. The `with` statement
+            # would then never call `__exit__`, and a distributed lock, for example, would stay held.
+            if is_entered:
+                self.__exit__(type(error), error, error.__traceback__)
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if not self._is_inherited:  # a forked child leaves the cleanup to its parent
+            loop_thread().clean_up(self._target.__aexit__(kind, error, traceback))
+
+
+def with_shortcut(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], run: Callable[..., R]
+) -> Callable[Concatenate[Blocking[A], P], R]:
+    """Like `blocking`, but the wrapper calls `run(thread, target, *args, **kwargs)` in place of `method`."""
+
+    @named_like(method)
+    def wrapper(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return run(*self._reach(), *args, **kwargs)
+
+    return wrapper
+
+
+def iterating(
+    method: Callable[Concatenate[A, P], AsyncIterator[R]],
+) -> Callable[Concatenate[Blocking[A], P], Iterator[R]]:
+    """Wrap a method that returns an async iterator so that it returns a blocking iterator."""
+
+    @named_like(method)
+    def wrapper(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+        thread, target = self._reach()
+        return iterate(thread, method(target, *args, **kwargs))
+
+    return wrapper
+
+
+def wrapping_result(
+    method: Callable[Concatenate[A, P], R], result_class: Callable[[R], S]
+) -> Callable[Concatenate[Blocking[A], P], S]:
+    """Wrap a non-async method so that it returns its result wrapped in `result_class`."""
+
+    @named_like(method, result_class)
+    def wrapper(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
+        return result_class(method(self._fork_safe_target, *args, **kwargs))
+
+    return wrapper
+
+
+def blocking_wrapping_result(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], result_class: Callable[[R], S]
+) -> Callable[Concatenate[Blocking[A], P], S]:
+    """Like `blocking`, but also wrap the method's result in `result_class`."""
+
+    @named_like(method, result_class)
+    def wrapper(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
+        thread, target = self._reach()
+        return result_class(thread.run(method(target, *args, **kwargs)))
+
+    return wrapper
+
+
+def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
+    """Iterate over `items` outside the loop's thread. Items are read ahead, because waking a thread is slow."""
+    queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
+
+    async def take_batch() -> list[object]:
+        batch = [await queue.get()]
+        while not queue.empty():
+            batch.append(queue.get_nowait())
+        return batch
+
+    reading = caller_context().run(asyncio.run_coroutine_threadsafe, _read(items, queue), thread.loop)
+    try:
+        while True:
+            for item in thread.run(take_batch()):
+                if isinstance(item, _End):
+                    if item.error is not None:
+                        raise item.error
+                    return
+                yield cast(R, item)
+    finally:
+        reading.cancel()  # do not wait, because the program may be exiting
+
+
+@dataclass(frozen=True, slots=True)
+class _End:
+    """The last item in the queue of `iterate`, with the error that ended the iteration, if any."""
+
+    error: Exception | None
+
+
+async def _read(items: AsyncIterator[Any], queue: "asyncio.Queue[object]") -> None:
+    error = None
+    try:
+        async for item in items:
+            await queue.put(item)
+    except Exception as failure:  # re-raised in the iterating thread
+        error = failure
+    finally:
+        if isinstance(items, AsyncGenerator):
+            await items.aclose()
+    await queue.put(_End(error))

@@ -1,0 +1,136 @@
+"""Starts calls, on a fast path if possible.
+
+Nearly every call succeeds at its first attempt. On a connected *native* channel (kvstore's own gRPC client, as opposed
+to grpcio), that attempt allocates only a stream and a future. A `Call`, which holds the state for retries, takes over
+only if the attempt fails, or is so slow that it should be *hedged*: sent to a second member as well.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, final
+
+from kvstore.client.calls.attempts import Call, FirstAttempt
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.hedge import hedge_delay
+from kvstore.client.calls.idempotency import KeySource, takes_key
+from kvstore.client.calls.keyed_write import KeyedWrite
+from kvstore.client.calls.kinds import Write
+from kvstore.client.calls.methods import Headers, Method, Q, R, trace_headers
+from kvstore.client.calls.sick.diversions import MAY_FAIL_OVER
+from kvstore.errors import Code
+
+_OK: Final = Code.OK  # saves an attribute lookup in each call
+
+
+def fast_path_rpc(endpoint: Endpoint, method: Callable[[Endpoint], Any], timeout: float) -> Any:
+    """Return the endpoint's RPC if an attempt can take the fast path there, or else None."""
+    if timeout > 0 and endpoint.is_ready and not endpoint.balancer.has_hung_member():
+        rpc = method(endpoint)
+        if hasattr(rpc, "begin"):  # only native channels have it
+            return rpc
+    return None
+
+
+def first_headers(pool: EndpointPool) -> Headers:
+    """Return a first attempt's headers: the trace context, and the permission for an unhealthy member to refuse."""
+    headers = trace_headers()
+    if not pool.wants_diversion:
+        return headers
+    if headers is None:
+        return [MAY_FAIL_OVER]
+    return [*headers, MAY_FAIL_OVER]
+
+
+@final
+class Dispatcher:
+    """Starts the calls of one client."""
+
+    def __init__(self, pool: EndpointPool, key_source: KeySource, dial_timeout: float, retry_writes: bool) -> None:
+        self._pool = pool
+        self._key_source = key_source
+        self._dial_timeout = dial_timeout
+        self.retry_writes = retry_writes
+
+    def write_class(self, request: Any) -> type[Write[Any, Any]]:
+        """Return the class of call for a write: with an idempotency key if possible."""
+        if self.retry_writes and takes_key(request.__class__):
+            return KeyedWrite
+        return Write
+
+    async def call(
+        self,
+        call_class: type[Call[Q, R]],
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float,
+        is_idempotent: bool,
+    ) -> R:
+        """Make a call. Every request runs through here, so the steps are not separate functions."""
+        pool = self._pool
+        key_source = self._key_source
+
+        # 1. If the client must first connect, or query whether keys are supported, a `Call` makes all attempts.
+        endpoint = pool.pick()
+        rpc = fast_path_rpc(endpoint, method, timeout)
+        wants_key = call_class is KeyedWrite
+        if rpc is None or (wants_key and not key_source.is_fresh()):
+            return await self.new_call(call_class, method, request, timeout, is_idempotent).run()
+
+        # 2. Make the idempotency key. It holds only for this cluster and user, and either may change during the wait.
+        idempotency_key = key_source.new_key() if wants_key and key_source.is_supported else ""
+        cluster_id = key_source.cluster_id
+        has_user = pool.credentials is not None and pool.credentials.token != ""
+
+        # 3. Decide when the attempt times out, and when it is hedged, if ever.
+        attempt_timeout = timeout
+        if is_idempotent and call_class.saves_time_for_retry and len(pool.endpoints) > 1:
+            attempt_timeout /= 2  # leaves time for another member
+        is_repeatable = is_idempotent or idempotency_key != ""
+        hedge_after = hedge_delay(pool, timeout, call_class.is_cheap_to_copy) if is_repeatable else None
+
+        # 4. Send the request, and wait until the attempt has ended or should be hedged.
+        wake_after = hedge_after or attempt_timeout
+        stream = rpc.begin(request, attempt_timeout, wake_after, first_headers(pool), idempotency_key)
+        sent_at = stream.deadline - attempt_timeout
+        if stream.code is None:  # the attempt has not ended yet
+            try:
+                await stream.waiter()
+            except asyncio.CancelledError:
+                stream.cancel()
+                raise
+
+        if stream.code is _OK:
+            pool.succeeded(endpoint)
+            response: R = stream.response
+            if endpoint.balancer.samples_left:  # the first responses show whether the endpoint is a load balancer
+                endpoint.balancer.sample(response)
+            return response
+
+        # 5. The attempt has failed or is slow, so a `Call` takes over.
+        first_attempt: FirstAttempt[R] = FirstAttempt(
+            endpoint=endpoint,
+            response=rpc.call_of(stream),
+            sent_at=sent_at,
+            may_be_hedged=hedge_after is not None,
+            idempotency_key=idempotency_key,
+            cluster_id=cluster_id,
+            has_user=has_user,
+        )
+        return await self.new_call(call_class, method, request, timeout, is_idempotent).run(first_attempt)
+
+    def new_call(
+        self,
+        call_class: type[Call[Q, R]],
+        method: Callable[[Endpoint], Method[Q, R]],
+        request: Q,
+        timeout: float,
+        is_idempotent: bool,
+    ) -> Call[Q, R]:
+        call: Call[Q, R]
+        if call_class is KeyedWrite:
+            call = KeyedWrite(self._pool, method, request, timeout, self._dial_timeout, self._key_source)
+        else:
+            call = call_class(self._pool, method, request, timeout, self._dial_timeout)
+        call.is_idempotent = is_idempotent
+        return call

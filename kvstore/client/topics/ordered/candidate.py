@@ -1,0 +1,67 @@
+"""Waits for the lock of an ordered subscription. The time for which a subscriber then holds it is a *turn*.
+
+The lock needs a session, which is a lease that is kept alive. A standby may wait for days. If its lease expires
+meanwhile, it continues to wait with a new session.
+"""
+
+import asyncio
+from typing import final
+
+from kvstore.client.errors import NotFound, SessionExpired, Unavailable
+from kvstore.client.kv import KeysAndLeases
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.ordered.registration import Registration
+from kvstore.client.topics.ordered.turn import RETRY_SECONDS, Turn
+from kvstore.client.topics.session import SubscriptionSession
+
+
+@final
+class Candidate:
+    """One subscriber's claim to the lock, from `enter` until `withdraw`."""
+
+    def __init__(self, client: KeysAndLeases, tasks: TaskCalls, registration: Registration, ttl: int) -> None:
+        self._client = client
+        self._tasks = tasks
+        self._registration = registration
+        self._ttl = ttl
+        self.is_entered = False
+        self.session = SubscriptionSession(client, ttl)  # rejects a bad TTL at once; each `enter` opens a fresh session
+
+    async def enter(self) -> None:
+        await self._open_session()
+        self.is_entered = True
+
+    def withdraw(self) -> None:
+        """Stop replacing expired sessions. The caller closes `session` once it has made its last commit."""
+        self.is_entered = False
+
+    async def wait_for_turn(self) -> Turn:
+        while True:
+            turn = Turn(self.session, self._tasks, self._registration.name)
+            try:
+                await turn.begin()
+                return turn
+            except (SessionExpired, NotFound):
+                self.session.raise_if_client_closed()
+                needs_new_session = self.is_entered and await turn.is_lease_lost()
+                if not needs_new_session:
+                    await self._registration.raise_if_deleted()  # a deletion is the more precise error
+                    raise
+            await self._replace_session()
+
+    async def _replace_session(self) -> None:
+        await self.session.close()
+        while True:
+            self.session.raise_if_client_closed()
+            try:
+                await self._open_session()
+                break
+            except Unavailable:
+                await asyncio.sleep(RETRY_SECONDS)
+        if not self.is_entered:  # another thread or task has withdrawn the candidate meanwhile
+            await self.session.close()
+
+    async def _open_session(self) -> None:
+        session = SubscriptionSession(self._client, self._ttl)
+        await session.open()
+        self.session = session
