@@ -56,6 +56,10 @@ class Actions:
         self._timed: list[tuple[int, int, EntryRequest]] = []  # a heap of the requests whose action is not due yet
         self._tie_breakers = count()
 
+    @property
+    def is_any_running(self) -> bool:
+        return bool(self.steps.running or self.writes.running)
+
     def add(self, request: EntryRequest) -> None:
         if request.action is None:
             return

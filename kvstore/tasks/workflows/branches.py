@@ -12,8 +12,10 @@ from itertools import count
 from types import FrameType
 from typing import Any, Final, cast
 
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.context import branch_context, switch_attempt_context
 from kvstore.tasks.workflows.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
+from kvstore.tasks.workflows.errors import io_failure
 from kvstore.tasks.workflows.identity import short_digest
 from kvstore.tasks.workflows.lines import shown_line, user_frames
 
@@ -108,7 +110,7 @@ class Branch(asyncio.Task[Any]):
             # The end of a `with` block may close what a step has opened on the host, such as a session.
             host_wait = loop.on_host(lambda: asyncio.wait([awaited]))
             return begin_await(host_wait)
-        refusal = self.branches.refuse_io(f"awaits a future of another loop at {self.blocked_line()}")
+        refusal = self.branches.fail_run(io_failure("awaits a future of another loop", self.blocked_line()))
         return self._coroutine.throw(refusal)
 
     def delay_error(self, error: Exception) -> asyncio.Future[None] | None:
@@ -153,8 +155,8 @@ class Branches:
 
     branch_type = Branch
 
-    def __init__(self, refuse_io: Callable[[str], BaseException], run_id: str) -> None:
-        self.refuse_io = refuse_io  # fails the run, and returns the exception to raise in the branch
+    def __init__(self, fail_run: Callable[[Failure], BaseException], run_id: str) -> None:
+        self.fail_run = fail_run  # returns the exception to raise in the branch
         self.root: Branch | None = None  # runs the workflow's function
         self.live: dict[Branch, None] = {}  # an ordered set
         self.live_ids: set[int] = set()

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, cast
 
 from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.client.tasks import TaskInfo
@@ -14,8 +14,11 @@ from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.workflows.function import WorkflowFunction
-from kvstore.tasks.workflows.run import Verdict
+from kvstore.tasks.workflows.lenient.check import check_lenient
 from kvstore.tasks.workflows.store import ignore_progress
+from kvstore.tasks.workflows.strict.check import check_strict
+from kvstore.tasks.workflows.strict.run import StrictRun
+from kvstore.tasks.workflows.verdict import Verdict
 
 _UNFINISHED: Final = ("waiting", "delayed", "running")
 
@@ -78,7 +81,10 @@ async def _check(app: App, run: TaskInfo) -> Checked:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()  # a group's final task
         attempt.results = decode_results(app, results)
         start_replay = partial(function.dry_run, attempt, journal)  # a check may need more than one replay
-        verdict = await function._run_type.check(start_replay)
+        if function._run_type is StrictRun:
+            verdict = await check_strict(cast(StrictRun, await start_replay()))
+        else:
+            verdict = await check_lenient(start_replay)
     except ValueError as error:  # the run's arguments no longer fit
         verdict = Verdict.of(Failure(str(error)))
     return Checked(run.id, run.name, verdict.word, verdict.reason)

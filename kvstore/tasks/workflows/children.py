@@ -23,8 +23,9 @@ from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import load_error
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.steps import decode_or_stop, failed_entry, step
-from kvstore.tasks.workflows.threads import awaited
+from kvstore.tasks.workflows.step_call import decode_or_stop, failed_entry
+from kvstore.tasks.workflows.steps import step
+from kvstore.tasks.workflows.sync_bridge import awaited
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -128,7 +129,7 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
     # A replay recognises the call by the child's id, or by its arguments if that id is random.
     has_chosen_id = "id" in function._options
     identity = task.id if has_chosen_id else function._signature().normalise(args, kwargs)
-    operation = run.operation("child", task.name, function.name, identity)
+    operation = run.begin_operation("child", task.name, identity=[function.name, identity])
     entry = await run.receive(EntryRequest(operation, lambda: _submit(run, operation, task)))
     if entry.error:
         raise run.causes.blame(load_error(entry), entry_numbers=[entry.number])
@@ -138,6 +139,6 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
 async def _submit(run: Run, operation: Operation, task: Task) -> None:
     """Submit the child in one commit with its entry. If the cluster refuses it, record that error instead."""
     try:
-        await run.journal.write(run.entry(operation, Kind.CHILD, data=task.id.encode()), tasks=[task])
+        await run.journal.write(run.make_entry(operation, Kind.CHILD, data=task.id.encode()), tasks=[task])
     except ClientError as error:
         await run.journal.write(failed_entry(run, operation, error, error.message))

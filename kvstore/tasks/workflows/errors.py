@@ -67,3 +67,8 @@ def load_error(entry: JournalEntry) -> Exception:
         log_once(log, "a step's exception arrives as another class", raised=raised, arrives=type(error).__name__)
     error.add_note(f"The step {entry.name} has failed:\n{entry.error.rstrip()}")
     return error
+
+
+def io_failure(what: str, line: str) -> Failure:
+    """Return the failure for I/O outside a step. `what` is a phrase such as "uses the client's watch"."""
+    return Failure(f"the workflow's function {what} at {line}; do I/O in a step", is_final=True)

@@ -19,12 +19,15 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.workflows.ending import finish
 from kvstore.tasks.workflows.errors import ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.lenient.live_scheduler import LiveScheduler
 from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.run import Run, current_run
+from kvstore.tasks.workflows.scheduler import Scheduler
 from kvstore.tasks.workflows.store import DryStore, Store, ignore_progress
 from kvstore.tasks.workflows.strict.run import StrictRun
+from kvstore.tasks.workflows.strict.scheduler import StrictScheduler
 from kvstore.tasks.workflows.suspending import suspend, take_cached
-from kvstore.tasks.workflows.threads import run_branch
+from kvstore.tasks.workflows.sync_bridge import run_branch
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -97,7 +100,7 @@ class WorkflowFunction(TaskFunction[P, R]):
             run = self._new_run(journal, args, kwargs)
 
         try:
-            suspension = await run.advance()
+            suspension = await _scheduler_for(run).advance()
         except BaseException:
             await run.close()
             raise
@@ -131,6 +134,10 @@ class WorkflowFunction(TaskFunction[P, R]):
             return self._new_run(journal, args, kwargs)
         finally:
             running.reset(token)
+
+
+def _scheduler_for(run: Run) -> Scheduler:
+    return StrictScheduler(run) if isinstance(run, StrictRun) else LiveScheduler(run)
 
 
 async def _call_in_task(body: Callable[[], Any]) -> Any:

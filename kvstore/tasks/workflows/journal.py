@@ -218,6 +218,6 @@ class Journal:
 
     def _must_be_called_again(self, entry: JournalEntry) -> bool:
         """Whether the entry begins an operation that the replay is expected to call."""
-        if entry.number in self.rewinds.aftermath:  # it followed from a failure, which a resumed run does not repeat
-            return False
+        if entry.number in self.rewinds.failure_start_by_entry:
+            return False  # it followed from a failure, which a resumed run does not repeat
         return self._is_replayed(entry) and self.index.is_new_record(entry)

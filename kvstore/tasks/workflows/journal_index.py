@@ -80,6 +80,13 @@ class Past:
         self.newly_loaded: list[JournalEntry] = []  # the entries that earlier attempts wrote
         self.records_to_claim: list[JournalEntry] = []  # their records whose calls the replay should make again
 
+    def take_records(self) -> list[JournalEntry]:
+        """Return `records_to_claim`, and empty both lists."""
+        records = self.records_to_claim
+        self.records_to_claim = []
+        self.newly_loaded.clear()
+        return records
+
     def note_suspension(self, last_seen: int) -> None:
         self.acted_until = max(self.acted_until, last_seen)
         self.suspended_at = max(self.suspended_at, last_seen)

@@ -11,10 +11,15 @@ def user_frames(frames: Iterable[FrameType]) -> list[FrameType]:
     return [frame for frame in frames if not frame.f_globals.get("__name__", "").startswith(_LIBRARIES)]
 
 
+def shown_index(files: Sequence[str]) -> int:
+    """Return the index of the first file outside of installed packages, or else 0."""
+    return next((index for index, file in enumerate(files) if "site-packages" not in file), 0)
+
+
 def shown_line(calls: Sequence[tuple[str, int]]) -> str:
     """Return FILE:NUMBER of the first call, preferably outside of installed packages."""
     if not calls:
         return "an unknown line"
-    own_calls = [(file, number) for file, number in calls if "site-packages" not in file]
-    file, number = own_calls[0] if own_calls else calls[0]
+    files = [file for file, _ in calls]
+    file, number = calls[shown_index(files)]
     return f"{file}:{number}"

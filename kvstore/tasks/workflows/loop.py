@@ -1,18 +1,17 @@
-"""The event loop of one run. It has no clock and no sockets, so it runs alike in every replay.
+"""The event loop of one execution (a *run*) of a workflow. It has no clock and no sockets, so all replays are alike.
 
-The run's attempt drives it from the *host*, which is the worker's event loop. When `run_ready` returns, every branch is
-blocked, and only an entry of the journal or the end of a call in `host_calls` can wake one.
+It is driven from the *host*, which is the worker's event loop. The run's asyncio tasks are its *branches*. Once they
+are blocked, only an entry of the run's journal or the end of a call in `host_calls` can wake one.
 """
 
 # asyncio types the arguments of callbacks more exactly than these overrides do.
 # mypy: disable-error-code="override"
 
 import asyncio
-import inspect
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from itertools import count
 from typing import Any, Final, NoReturn, Protocol, final
@@ -20,8 +19,10 @@ from typing import Any, Final, NoReturn, Protocol, final
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
 from kvstore.tasks.workflows.branches import Branch, Branches
+from kvstore.tasks.workflows.client_proxy import ClientProxy
 from kvstore.tasks.workflows.context import branch_context
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew
+from kvstore.tasks.workflows.io_guard import IoGuard
 from kvstore.tasks.workflows.ordering import OrderedLoop
 
 log = Logger(__name__)
@@ -29,16 +30,17 @@ log = Logger(__name__)
 TURNS_MAX: Final = 1000  # after this many iterations, `run_ready` returns so that the host can run
 _END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
 _CONTROL_FLOW: Final = (Cancelled, asyncio.CancelledError, ContinueAsNew)
-_IO_METHODS: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
+_IO_PREFIXES: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
 
 
 class Owner(Protocol):
     """What the loop needs from its run."""
 
-    def timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]: ...
-    def refuse_io(self, what: str) -> BaseException: ...
-    def allow_io(self, what: str = "") -> None: ...
-    def wake(self) -> None: ...
+    def begin_timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that ends when the journal shows that the time has passed."""
+
+    def wake(self) -> None:
+        """Have the host call `run_ready` soon."""
 
 
 @final
@@ -52,11 +54,13 @@ class _Future(asyncio.Future[Any]):
 
 
 class RunLoop(OrderedLoop):
-    def __init__(self, owner: Owner, branches: Branches) -> None:
+    def __init__(self, owner: Owner, branches: Branches, io_guard: IoGuard) -> None:
         self.host = asyncio.get_running_loop()
         self.branches = branches
         self.host_calls: deque[tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]]] = deque()
         self.seconds = 0.0  # the loop's time, which the entries of the journal advance
+        self.origin_ms: int | None = None  # the cluster's time at which `seconds` was 0, once that is known
+        self.io_guard = io_guard
         self._owner = owner
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: dict[int, asyncio.Task[None]] = {}  # by the id of the handle
@@ -71,32 +75,41 @@ class RunLoop(OrderedLoop):
         """Run callbacks until none is left, or for TURNS_MAX turns. Call this from a task of the host."""
         if not self._ready:
             return
-        ready = self._ready
-        task = asyncio.current_task(self.host)
-        hooks = sys.get_asyncgen_hooks()
-        assert task is not None
+        with self._as_running_loop():
+            for _ in range(TURNS_MAX):
+                self._run_turn()
+                if not self._ready:
+                    break
 
-        # Make this the thread's running loop, until the `finally` block restores the host.
+    def _run_turn(self) -> None:
+        """Run the ready callbacks. Those that they add wait for the next turn."""
+        for _ in range(len(self._ready)):
+            handle = self._ready.popleft()
+            if handle.cancelled():
+                continue
+            try:  # noqa: SIM105 -- `suppress` would take three more calls for each callback
+                handle._run()
+            except (SystemExit, KeyboardInterrupt):  # the branch keeps the exception, and only this run ends
+                pass
+
+    @contextmanager
+    def _as_running_loop(self) -> Iterator[None]:
+        """Make this the thread's running loop in place of the host."""
+        host_task = asyncio.current_task(self.host)
+        host_hooks = sys.get_asyncgen_hooks()
+        assert host_task is not None
+
+        # The branches must not mistake an exception that the host is handling for one of their own.
         self.branches.outer_error = sys.exception()
-        asyncio._leave_task(self.host, task)
+        asyncio._leave_task(self.host, host_task)
         asyncio._set_running_loop(self)
         sys.set_asyncgen_hooks(firstiter=None, finalizer=self._finalize_generator)
         try:
-            for _ in range(TURNS_MAX):
-                for _ in range(len(ready)):  # the callbacks that these add wait for the next turn
-                    handle = ready.popleft()
-                    if handle.cancelled():
-                        continue
-                    try:  # noqa: SIM105 -- `suppress` would take three more calls for each callback
-                        handle._run()
-                    except (SystemExit, KeyboardInterrupt):  # the branch keeps the exception, and only this run ends
-                        pass
-                if not ready:
-                    break
+            yield
         finally:
-            sys.set_asyncgen_hooks(*hooks)
+            sys.set_asyncgen_hooks(*host_hooks)
             asyncio._set_running_loop(self.host)
-            asyncio._enter_task(self.host, task)
+            asyncio._enter_task(self.host, host_task)
             self.branches.outer_error = None
 
     def on_host(self, call: Callable[[], Awaitable[Any]]) -> "asyncio.Future[Any]":
@@ -117,7 +130,7 @@ class RunLoop(OrderedLoop):
         """Return a stand-in for an object of the host, such as a client, whose coroutine methods run on the host."""
         asyncio._set_running_loop(self.host)
         try:
-            return _Borrowed(self, make())
+            return ClientProxy(self, make())
         finally:
             asyncio._set_running_loop(self)
 
@@ -153,8 +166,16 @@ class RunLoop(OrderedLoop):
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         """Start a timer. It is recorded in the journal like a sleep, and so outlasts the worker."""
+        handle = asyncio.TimerHandle(self.seconds + delay, callback, args, self, context)
+        if delay <= 0:
+            self._ready.append(handle)
+        else:
+            timer = self._owner.begin_timer(delay, is_sleep=callback is _END_SLEEP)
+            self._schedule_after(timer, handle)
+        return handle
 
-        async def fire(timer: Coroutine[Any, Any, None]) -> None:
+    def _schedule_after(self, timer: Coroutine[Any, Any, None], handle: asyncio.TimerHandle) -> None:
+        async def fire() -> None:
             await timer
             self._ready.append(handle)
 
@@ -163,15 +184,9 @@ class RunLoop(OrderedLoop):
             timer.close()
             del self._timers[id(handle)]
 
-        handle = asyncio.TimerHandle(self.seconds + delay, callback, args, self, context)
-        if delay <= 0:
-            self._ready.append(handle)
-        else:
-            timer = self._owner.timer(delay, is_sleep=callback is _END_SLEEP)
-            task = asyncio.Task(fire(timer), loop=self, context=branch_context())
-            self._timers[id(handle)] = task
-            task.add_done_callback(forget)
-        return handle
+        task = asyncio.Task(fire(), loop=self, context=branch_context())
+        self._timers[id(handle)] = task
+        task.add_done_callback(forget)
 
     def call_at(
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
@@ -194,7 +209,7 @@ class RunLoop(OrderedLoop):
         return self.branches.branch_type(coro, self, self.branches, name, context)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
-        self._owner.allow_io()
+        self.io_guard.raise_if_forbidden()
         started = self.host.run_in_executor(executor, func, *args)
         return self.on_host(lambda: started)
 
@@ -224,38 +239,16 @@ class RunLoop(OrderedLoop):
 
 def _refusing(name: str) -> Callable[..., NoReturn]:
     def refuse(loop: RunLoop, *_: object, **__: object) -> NoReturn:
-        raise loop._owner.refuse_io(f"uses the event loop's {name}")
+        raise loop.io_guard.fail_run(f"uses the event loop's {name}")
 
     return refuse
 
 
-# Each method for I/O that `RunLoop` does not define stops the run with an error that names the calling line.
-for _name in vars(asyncio.AbstractEventLoop).keys() - vars(RunLoop).keys():
-    if _name.startswith(_IO_METHODS):
-        setattr(RunLoop, _name, _refusing(_name))
+def _refuse_io_methods() -> None:
+    """Make each of asyncio's I/O methods that `RunLoop` does not define, such as `sock_recv`, fail the run."""
+    for name in vars(asyncio.AbstractEventLoop).keys() - vars(RunLoop).keys():
+        if name.startswith(_IO_PREFIXES):
+            setattr(RunLoop, name, _refusing(name))
 
 
-@final
-class _Borrowed:
-    """A proxy for an object of the host. See `RunLoop.borrow`."""
-
-    def __init__(self, loop: RunLoop, target: object) -> None:
-        self._loop = loop
-        self._target = target
-
-    def __getattr__(self, name: str) -> Any:
-        loop = self._loop
-        attribute = getattr(self._target, name)
-        if asyncio._get_running_loop() is not loop:  # the function has passed it to a step
-            return attribute
-        if not callable(attribute):
-            is_part_of_client = type(attribute).__module__.startswith("kvstore.client")
-            return _Borrowed(loop, attribute) if is_part_of_client else attribute
-
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            loop._owner.allow_io(f"the client's {name}")
-            return await loop.on_host(lambda: attribute(*args, **kwargs))
-
-        if not inspect.iscoroutinefunction(attribute):
-            raise loop._owner.refuse_io(f"uses the client's {name}")
-        return call
+_refuse_io_methods()

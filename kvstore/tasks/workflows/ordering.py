@@ -1,7 +1,12 @@
-"""Removes the ways in which asyncio itself would make a workflow differ in two replays.
+"""Patches asyncio where it would make two replays of a workflow differ, and a custom event loop cannot prevent that.
 
-A custom event loop cannot override these behaviours, so importing this module patches asyncio. The patches have no
-effect on other event loops.
+Importing this module installs three patches, which have no effect on other event loops:
+
+1. `as_completed` starts its coroutines in the given order, and not in the order of their addresses.
+2. A lock or a queue is not bound to a workflow's loop, since it would then fail in other runs and in steps.
+3. `wait_for` starts no extra task on Python 3.11, as on later versions.
+
+The patches use `vars` and `setattr`, because the type checker rejects plain assignments to these names.
 """
 
 import asyncio
@@ -16,43 +21,43 @@ class OrderedLoop(asyncio.AbstractEventLoop):
     """The kind of event loop on which the patches take effect."""
 
 
-def _set(*items: Iterable[Any]) -> Any:
-    """Replaces `set` in `asyncio.tasks`, and keeps the order of the items on a workflow's loop.
+def _keep_order_in_as_completed() -> None:
+    def ordered_set(*args: Iterable[Any]) -> Any:
+        if args and isinstance(asyncio._get_running_loop(), OrderedLoop):
+            (iterable,) = args
+            return dict.fromkeys(iterable).keys()
+        return set(*args)
 
-    `as_completed` starts its coroutines in the order of a set, which would depend on their addresses.
-    """
-    if items and isinstance(asyncio._get_running_loop(), OrderedLoop):
-        return dict.fromkeys(items[0]).keys()
-    return set(*items)
-
-
-# Shadow the builtin in that module. Wrapping `as_completed` would miss programs that have already imported it by name.
-vars(asyncio.tasks)["set"] = _set
-
-_bound_loop = vars(asyncio.mixins._LoopBoundMixin)["_get_loop"]
+    # Shadow the builtin in that module. Wrapping `as_completed` would miss programs that have imported it by name.
+    vars(asyncio.tasks)["set"] = ordered_set
 
 
-def _get_loop(primitive: object) -> Any:
-    """Replaces the method that binds a lock or a queue to the first loop that waits for it.
+def _keep_locks_unbound() -> None:
+    original_get_loop = vars(asyncio.mixins._LoopBoundMixin)["_get_loop"]  # binds to the first loop that calls it
 
-    A lock that outlives a run must not be bound to the run's loop, or it would fail in other runs and in steps.
-    """
-    loop = asyncio._get_running_loop()
-    return loop if isinstance(loop, OrderedLoop) else _bound_loop(primitive)
+    def get_loop(lock_or_queue: object) -> Any:
+        loop = asyncio._get_running_loop()
+        return loop if isinstance(loop, OrderedLoop) else original_get_loop(lock_or_queue)
+
+    setattr(asyncio.mixins._LoopBoundMixin, "_get_loop", get_loop)  # noqa: B010
 
 
-setattr(asyncio.mixins._LoopBoundMixin, "_get_loop", _get_loop)  # noqa: B010
+def _avoid_task_in_wait_for() -> None:
+    original_wait_for = asyncio.tasks.wait_for
 
-if sys.version_info < (3, 12):
-    _wait_for = asyncio.tasks.wait_for
-
-    @wraps(_wait_for)
+    # Journals identify an asyncio task by the name of its coroutine, so this name must not change.
+    @wraps(original_wait_for)
     async def _wait_in_place(fut: Awaitable[Any], timeout: float | None) -> Any:
-        """Replaces `asyncio.wait_for`, which starts an extra task on Python 3.11 but not on later versions."""
         needs_timer = timeout is not None and timeout > 0
         if not needs_timer or not isinstance(asyncio.get_running_loop(), OrderedLoop):
-            return await _wait_for(fut, timeout)
+            return await original_wait_for(fut, timeout)
         async with asyncio.timeout(timeout):
             return await fut
 
     vars(asyncio)["wait_for"] = _wait_in_place
+
+
+_keep_order_in_as_completed()
+_keep_locks_unbound()
+if sys.version_info < (3, 12):
+    _avoid_task_in_wait_for()

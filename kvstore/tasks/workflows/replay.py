@@ -9,11 +9,12 @@ each call `step(charge, 7)`, three values describe these operations:
 
 The journal stores entries by key. A replayed operation looks up its key by its `call_hash`, and so *claims* the record
 that its own branch has made. Older workers stored no hashes, so their records are claimed in the order of the keys.
+
+A *patch* is a call of `patched(name)`, which guards a change of the code. It is *applied* if the run took the new path.
 """
 
 from collections import OrderedDict, defaultdict
 from dataclasses import dataclass
-from math import inf
 from typing import Generic, TypeVar
 
 from kvstore.pb.tasks_pb2 import JournalEntry
@@ -32,7 +33,7 @@ class Operation:
     name: str
     identity: str
     branch: Branch
-    call_hash: int  # tells it from equal operations, whatever the order in which the branches run
+    call_hash: int  # distinguishes equal calls, whatever the order in which the branches run
     key: str = ""
     record_number: int = 0  # the number of its first entry, if an earlier attempt has written that; otherwise 0
     called_after: int = 0  # the number of the newest delivered entry when the operation was called
@@ -55,21 +56,19 @@ class Replay(Generic[OperationT]):
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # by key: the first entry of each record
+        self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # records by key, in the journal's order
         self.last_delivered = journal.continued.number  # the number of the newest delivered entry
-        self.unclaimed_patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
-        self._used_keys = set(journal.rewinds.discarded_keys)
+        self.unclaimed_patches: dict[str, JournalEntry] = {}  # those of them that record an applied patch
+        self._used_keys = set(journal.rewinds.discarded_keys)  # a rerun from a step must not find its old records
         self._last_suffixes: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
 
-    def expect_more(self) -> None:
-        """Take over the records that the journal has loaded."""
-        for entry in self._journal.past.records_to_claim:
+    def load_records(self) -> None:
+        """Add the records that the journal has newly loaded to the unclaimed ones."""
+        for entry in self._journal.past.take_records():
             if entry.key not in self._used_keys:
-                self._expect(entry)
-        self._journal.past.records_to_claim.clear()
-        self._journal.past.newly_loaded.clear()
+                self._add_unclaimed(entry)
 
-    def _expect(self, entry: JournalEntry) -> None:
+    def _add_unclaimed(self, entry: JournalEntry) -> None:
         self.unclaimed[entry.key] = entry
         if entry.kind == Kind.PATCH and entry.data == PATCH_APPLIED:
             self.unclaimed_patches[entry.key] = entry
@@ -95,14 +94,20 @@ class Replay(Generic[OperationT]):
         A run may fail, and be resumed with code that makes the same call in another branch. That branch inherits the
         record if it had no entry before the run was resumed, and if the owner is not running.
         """
-        if branch is None or key in self.unclaimed:
+        if branch is None or key in self.unclaimed:  # the owner is still expected to claim such a record
             return False
-        record_number = self._journal.index.first_number_by_key.get(key, inf)
-        next_resume = next(
-            (resume.number for resume in self._journal.index.resumes if resume.number > record_number), inf
-        )
-        is_new_branch = self._journal.index.first_number_by_branch.get(branch.id, inf) >= next_resume
-        return is_new_branch and owner not in branch.branches.live_ids
+        return self._began_after_resume(branch, key) and owner not in branch.branches.live_ids
+
+    def _began_after_resume(self, branch: Branch, key: str) -> bool:
+        """Whether the branch has no entry yet, or the run was resumed between this record and its first entry."""
+        index = self._journal.index
+        branch_start = index.first_number_by_branch.get(branch.id)
+        if branch_start is None:
+            return True
+        record_number = index.first_number_by_key.get(key)
+        if record_number is None:
+            return False
+        return any(record_number < resume.number <= branch_start for resume in index.resumes)
 
     def begin(self, operation: OperationT) -> None:
         """Give an operation its key."""
@@ -120,7 +125,8 @@ class Replay(Generic[OperationT]):
         self._used_keys.add(key)
         record_number = self._journal.index.first_number_by_key.get(key, 0)
         operation.key = key
-        operation.record_number = record_number if record_number <= self._journal.past.loaded_until else 0
+        is_from_earlier_attempt = record_number <= self._journal.past.loaded_until
+        operation.record_number = record_number if is_from_earlier_attempt else 0
         self._remove_unclaimed(key)
 
     def _remove_unclaimed(self, key: str) -> None:
@@ -128,6 +134,7 @@ class Replay(Generic[OperationT]):
         self.unclaimed.pop(key, None)
 
     def retire_patch(self, name: str) -> None:
+        """Stop expecting calls for a patch whose old code path has been deleted."""
         for key in [key for key, entry in self.unclaimed_patches.items() if entry.name == name]:
             self._remove_unclaimed(key)
 

@@ -10,7 +10,7 @@ from kvstore.tasks.workflows.context import active
 from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.threads import awaited
+from kvstore.tasks.workflows.sync_bridge import awaited
 
 
 @awaited
@@ -23,10 +23,10 @@ async def set_status(value: object) -> None:
         raise InvalidOption(f"a status must be data: {error}") from None
     if len(data) > STATUS_BYTES_MAX:
         raise InvalidOption(f"a status can have {STATUS_BYTES_MAX} bytes as JSON, but this one has {len(data)}")
-    operation = run.operation("status", "status")
+    operation = run.begin_operation("status", "status")
 
     async def write() -> None:
-        await run.journal.write(run.entry(operation, Kind.VALUE, data=data), is_status=True)
+        await run.journal.write(run.make_entry(operation, Kind.VALUE, data=data), is_status=True)
 
     previous_number = run.status_number  # the number of the entry that holds the current status
     entry = await run.receive(EntryRequest(operation, write))

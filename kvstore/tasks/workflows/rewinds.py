@@ -23,13 +23,15 @@ ROUNDING_MS: Final = 2  # the error of a start time, which is computed from two 
 
 @final
 class Rewinds:
+    """What the RESUME entries of one journal have undone."""
+
     def __init__(self) -> None:
-        self.last_at = 0  # the number of the newest RESUME entry that has undone something, or 0
+        self.last_resume_number = 0  # the number of the newest RESUME entry that has undone something, or 0
         self.forgotten: set[int] = set()  # the numbers of the failures and cancellations that no longer count
         self.discarded_keys: set[str] = set()  # the keys of the operations that a rerun replaces
-        # Maps the number of each entry from a failure on to the number at which that failure began. In the module's
-        # example, this is {2: 2, 3: 2, 4: 2}.
-        self.aftermath: dict[int, int] = {}
+        # A replay need not repeat the entries that followed from a failure. For each of their numbers, this holds the
+        # number of the failure's first entry: {2: 2, 3: 2, 4: 2} in the example.
+        self.failure_start_by_entry: dict[int, int] = {}
 
     def read(self, entries: list[JournalEntry]) -> None:
         """Apply the RESUME entries of a whole journal, each to the entries before it."""
@@ -37,42 +39,59 @@ class Rewinds:
         for index, entry in enumerate(entries):
             if entry.kind == Kind.RESUME:
                 if failure is not None:
-                    self.last_at = entry.number
+                    self.last_resume_number = entry.number
                     self._forget_failure(entries[:index], failure)
                 if entry.numbers:  # a rerun from a step
-                    self.last_at = entry.number
+                    self.last_resume_number = entry.number
                     rerun_from = entry.numbers[0]
                     self._discard_from(entries[:index], rerun_from)
                     self._forget_cancellations(entries[:index], rerun_from)
                 failure = None
-            elif is_record(entry):
+            elif is_record(entry):  # the run has written it, unlike a signal
                 failure = entry if entry.kind == Kind.FAILED else None
 
     def _forget_failure(self, entries: list[JournalEntry], failure: JournalEntry) -> None:
+        """Forget the causes of a failure, and the cancellations of other work that followed, so that both run again."""
         self.forgotten.update(failure.numbers)
         aftermath = _since_failure(entries, failure)
         for entry in aftermath:
-            self.aftermath[entry.number] = aftermath[0].number
+            self.failure_start_by_entry[entry.number] = aftermath[0].number
             if entry.state == CANCELLED:
                 self.forgotten.add(entry.number)
 
-    def _discard_from(self, entries: list[JournalEntry], number: int) -> None:
-        """Discard the operations from this entry on, except those that another branch had started before it."""
-        first_entries = {entry.key: entry for entry in reversed(entries) if entry.kind in BEGINNINGS}
-        rerun_step = next((entry for entry in first_entries.values() if entry.number == number), JournalEntry())
-        for key, entry in first_entries.items():
-            began_before = _start_ms(entry) + ROUNDING_MS < _start_ms(rerun_step)
-            ran_beside = began_before and entry.branch != rerun_step.branch
-            if entry.number >= number and not ran_beside:
-                self.discarded_keys.add(key)
+    def _discard_from(self, entries: list[JournalEntry], rerun_from: int) -> None:
+        """Discard the step at entry `rerun_from` and the later operations, except those already running beside it."""
+        beginnings = _beginnings_by_number(entries)
+        rerun_step = beginnings.get(rerun_from)  # None if no operation begins there; then nothing is spared
+        for entry in beginnings.values():
+            is_spared = rerun_step is not None and _was_running_beside(entry, rerun_step)
+            if entry.number >= rerun_from and not is_spared:
+                self.discarded_keys.add(entry.key)
 
-    def _forget_cancellations(self, entries: list[JournalEntry], number: int) -> None:
-        """Forget the cancellations that had not begun before this entry."""
-        begun = [entry.number for entry in entries if entry.kind == Kind.CANCELLING and entry.number < number]
-        last_kept = max(begun, default=0)
+    def _forget_cancellations(self, entries: list[JournalEntry], rerun_from: int) -> None:
+        """Keep a cancellation only if it was carried out before the entry `rerun_from`.
+
+        A CANCEL entry is a client's request, and a later CANCELLING entry shows that the run has carried it out.
+        """
+        carried_out_at = [entry.number for entry in entries if entry.kind == Kind.CANCELLING]
+        keep_until = max((number for number in carried_out_at if number < rerun_from), default=0)
         for entry in entries:
-            if entry.number > last_kept and entry.kind in (Kind.CANCEL, Kind.CANCELLING):
+            if entry.number > keep_until and entry.kind in (Kind.CANCEL, Kind.CANCELLING):
                 self.forgotten.add(entry.number)
+
+
+def _beginnings_by_number(entries: list[JournalEntry]) -> dict[int, JournalEntry]:
+    """Return the first entry of each operation. The entries of one operation share a key."""
+    first_by_key: dict[str, JournalEntry] = {}
+    for entry in entries:
+        if entry.kind in BEGINNINGS:
+            first_by_key.setdefault(entry.key, entry)
+    return {entry.number: entry for entry in first_by_key.values()}
+
+
+def _was_running_beside(entry: JournalEntry, step: JournalEntry) -> bool:
+    """Whether another asyncio task had started the entry's operation before the step began."""
+    return entry.branch != step.branch and _start_ms(entry) + ROUNDING_MS < _start_ms(step)
 
 
 def _start_ms(entry: JournalEntry) -> int:
@@ -87,7 +106,8 @@ def _since_failure(entries: list[JournalEntry], failure: JournalEntry) -> list[J
     if failure.compensated_from:
         start = min(start, failure.compensated_from)
     for entry in entries:
-        if entry.number in causes and entry.kind not in INTERIM:
+        ends_operation = entry.kind not in INTERIM  # unlike a retry, or the start of a wait
+        if entry.number in causes and ends_operation:
             start = min(start, entry.number)
     index = bisect_left(entries, start, key=lambda entry: entry.number)
     return entries[index:]

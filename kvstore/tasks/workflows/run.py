@@ -1,57 +1,42 @@
-"""A run in a worker's memory: it connects the operations of the workflow's function with the entries of the journal.
+"""One execution of a workflow's function in a worker's memory, and the methods with which it uses its journal.
 
-An *operation* is one call of a step, a child, a sleep or a wait. A *branch* is an asyncio task of the run.
+An *operation* is one call of a step, a child, a sleep or a wait. For example, `await step(charge)` does this:
 
-The function runs on an event loop of its own (loop.py). An operation *requests* an entry, and may have an *action* that
-writes it. Whenever all branches are blocked, the run does the first of these that it can:
+    operation = run.begin_operation("step", "charge", identity=...)    # finds the key of its journal entries
+    entry = await run.receive(EntryRequest(operation, action))         # blocks until an entry is delivered
 
-1. It delivers the oldest entry that is requested (deliveries.py).
-2. It starts the actions (actions.py). So a replay does not start a step that had lost a race.
-3. If no action is running either, it suspends.
-
-A subclass for each mode decides how a cancellation and changed code are handled. A *strict* run (strict/) must replay
-its past exactly. A *lenient* run (lenient/), the default, lets new code add and remove calls in its past.
+A scheduler (scheduler.py) delivers the entry. If the journal has none, it first starts the *action*, which calls
+`charge` and writes the entry. The function and its asyncio tasks, the *branches*, have an event loop of their own.
 """
 
 import asyncio
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Coroutine, Sequence
 from contextvars import copy_context
-from functools import partial
-from itertools import count, islice
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final
 
-from kvstore.client.logs import Logger
 from kvstore.common.durations import DURATION_MS_MAX
-from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
+from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
-from kvstore.tasks.workflows.actions import ACTIONS_MAX, Actions
+from kvstore.tasks.workflows.actions import Actions
 from kvstore.tasks.workflows.branches import Branch, Branches
 from kvstore.tasks.workflows.causes import Causes
+from kvstore.tasks.workflows.closing import shut_down
 from kvstore.tasks.workflows.context import active, is_handling_error
 from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
+from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.io_guard import IoGuard
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
-
-log = Logger(__name__)
+from kvstore.tasks.workflows.spinning import SPIN_SECONDS, SpinDetector
 
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
 CANCEL_POLLS: Final = 2  # while only steps are running, check for a cancellation every CANCEL_POLLS * POLL_SECONDS
-SPIN_SECONDS: Final = 0.005  # the pause of a function that polls with `asyncio.sleep(0)`
-CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
-CLOSE_ROUNDS: Final = 100  # how often `close` cancels a function that catches the cancellation and waits again
-# Branches that have not blocked after this many calls of `run_ready` are assumed to be in a polling loop.
-BUSY_ROUNDS: Final = 30
-DELIVERIES_MAX: Final = 200  # a replay yields to the worker's event loop after this many entries
-REASONS_MAX: Final = 10  # a suspension names at most this many things that the run waits for
-DUE_AT_ONCE_MS: Final = 1  # a time in the past; 0 would suspend the run without a limit
 
 
 def in_workflow() -> bool:
@@ -66,21 +51,9 @@ def current_run() -> "Run":
     return run
 
 
-class Verdict(NamedTuple):
-    """What `kvstore replay` reports about a run. "astray" means that the code diverges from the run's journal."""
-
-    word: Literal["ok", "astray", "undecided"]
-    reason: str = ""
-
-    @staticmethod
-    def of(failure: Failure) -> "Verdict":
-        return Verdict("astray", failure.summary)
-
-
-Starter: TypeAlias = Callable[[], Awaitable["Run"]]  # returns a new run on a `DryStore`
-
-
 class Run(ABC):
+    """What `StrictRun` and `LenientRun` share. They differ in how they handle changed code and a cancellation."""
+
     replay: Replay[Any]
     deliveries: Deliveries
     _branches_type = Branches
@@ -89,61 +62,53 @@ class Run(ABC):
     def __init__(self, journal: Journal, function: Any, body: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         self.journal = journal
         self.function = function  # the WorkflowFunction
+        self.attempt = current()
+
+        # What the operations have noted
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
         self.step_failures: dict[str, Failure] = {}  # by key: the failures of steps that await a retry
         self.status_number = 0  # the number of the entry that holds the run's status, or 0
-        self.closing_note = ""  # a text for the run's timeline, which is stored in the FAILED entry
         self.causes = Causes()
-        self.loop = RunLoop(self, self._branches_type(self.refuse_io, journal.store.id))  # type: ignore[abstract]
+
+        # What the scheduler works with
+        branches = self._branches_type(self.stop, journal.store.id)
+        self.loop = RunLoop(self, branches, IoGuard(self, branches))  # type: ignore[abstract]
+        self.actions = Actions(self._action_ended)
+        self.changed = asyncio.Event()  # wakes the scheduler
+        self.spin_detector = SpinDetector()
+        self.is_repeatable = True  # only entries have woken the branches, so a replay sees the same order of events
+
+        # How the run ends
+        self.is_cancelled = False  # a client's cancellation has been delivered
+        self.is_root_cancelled = False  # that happened before the function had ended
         self.is_closed = False
-        # Whether a replay will see the same order of events. That holds as long as only journal entries have woken the
-        # branches, and no branch has polled or awaited a thread that the run did not start.
-        self.is_repeatable = True
-        self.is_cancelled = False  # the cancellation has begun
-        self.is_root_cancelled = False  # the cancellation began before the function had ended
-        self._attempt = current()
-        self._actions = Actions(self._action_ended)
-        self._changed = asyncio.Event()
-        self._error: BaseException | None = None  # why `stop` has ended the attempt
-        self._origin_ms: int | None = None  # the log time at which the loop's time was 0
-        self._busy_rounds = 0  # the calls of `run_ready` in a row after which the branches were not blocked
-        self._has_polled = False  # once BUSY_ROUNDS is reached, the run no longer waits for busy branches to block
-        self._io_sites: set[str] = set()  # the code lines for which a warning about I/O has been logged
+        self.stop_error: BaseException | None = None  # what the scheduler raises after `stop`
+        self.closing_note = ""  # a text for the run's timeline, which is stored in the FAILED entry
 
         self._set_up()
-        self._expect_more()
-        journal.on_entry = self._offer
-        self.loop.branches.on_error = self._branch_raises
+        self._load_records()
+        journal.on_entry = self._entry_added
+        branches.on_error = self._branch_raises
         context = copy_context()
         context.run(active.set, self)
-        self.root = self.loop.create_task(body(), context=context)
+        self.root = self.loop.create_task(body(), context=context)  # the branch of the function itself
 
     @property
     def is_replaying(self) -> bool:
+        """Whether the function repeats what an earlier attempt has done, or can have no effect anyway."""
         if self.is_closed or self.journal.store.is_dry:
             return True
         return self.replay.last_delivered <= self.journal.past.acted_until
 
-    # The methods that each mode implements or overrides
+    # For subclasses to implement or extend
 
     @abstractmethod
     def _set_up(self) -> None:
         """Create `replay` and `deliveries`."""
 
-    @classmethod
     @abstractmethod
-    async def check(cls, start: Starter) -> Verdict:
-        """Check in a dry run, a replay without any effect, whether the current code can continue a run."""
-
-    @abstractmethod
-    async def patched(self, name: str, *, retired: bool) -> bool: ...
-
-    @abstractmethod
-    async def _deliver_next(self) -> bool:
-        """Deliver an entry or the cancellation to the blocked branches. Returns False if there is nothing."""
-
-    @abstractmethod
-    def _start_actions(self) -> None: ...
+    async def patched(self, name: str, *, retired: bool) -> bool:
+        """Return whether the run takes the new code path of `if await patched(name)`."""
 
     @property
     def open_cancel_requests(self) -> list[int]:
@@ -155,7 +120,7 @@ class Run(ABC):
         return self.root.result()
 
     def unknown_result(self, _entry: JournalEntry, /) -> object:
-        """Return a stand-in for the result, if a dry run has invented the entry."""
+        """Return a stand-in for the result, if a replay without effects (a dry run) has invented the entry."""
         return None
 
     def note_sleep(self, _operation: Operation, _wait_ms: int, /) -> None:
@@ -168,20 +133,21 @@ class Run(ABC):
 
     def _must_yield_first(self, operation: Operation) -> bool:
         """Whether an operation must yield to the event loop once before it begins to wait."""
-        # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
+        # Until a coroutine that was resumed with an exception yields, `is_handling_error` misses its callers' handlers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
         return operation.branch.proxy.was_thrown_into or self.is_closed
 
-    def _expect_more(self) -> None:
-        self.replay.expect_more()
+    def _load_records(self) -> None:
+        """Prepare to replay the entries that the journal has loaded at the start of an attempt."""
+        self.replay.load_records()
 
-    # The methods that operations call
+    # For operations
 
     def key(self, *identity: object) -> str:
         """Return a key for something without entries: a digest of what identifies it, and a counter among equals."""
         return self.replay.allocate_key(self.replay.identity(*identity))
 
-    def operation(self, kind: str, name: str, *identity: object, variant: int = 0) -> Operation:
+    def begin_operation(self, kind: str, name: str, *, identity: Sequence[object] = (), variant: int = 0) -> Operation:
         """Begin an operation.
 
         name: what the journal shows.
@@ -196,7 +162,7 @@ class Run(ABC):
         self.replay.begin(operation)
         return operation
 
-    def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
+    def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         """Make an entry of an operation."""
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch = operation.branch.id
@@ -218,34 +184,58 @@ class Run(ABC):
         if operation.kind == "step":
             request.interrupt = self._interrupt
         self.deliveries.add(request)
-        self._actions.add(request)
+        self.actions.add(request)
         try:
             return await request
         finally:
             self.deliveries.remove(request)
-            self._actions.remove(request)
+            self.actions.remove(request)
 
     async def record(
         self,
         operation: Operation,
         kind: "JournalEntry.Kind.ValueType",
-        fields: Callable[[], dict[str, Any]],
-        **options: Any,
+        make_fields: Callable[[], dict[str, Any]] = dict,
+        **request_options: Any,
     ) -> JournalEntry:
-        """Return the operation's next entry. If there is none, write one with the fields that `fields` returns then."""
-        return await self.receive(
-            EntryRequest(operation, lambda: self.journal.write(self.entry(operation, kind, **fields())), **options)
-        )
+        """Return the operation's next entry. If the journal has none, write one, by default without further fields."""
 
-    async def wait(self, operation: Operation, begun: JournalEntry, reason: str, signal: str = "") -> JournalEntry:
-        """Wait for the signal, or until the `wait_ms` of the entry `begun` have passed."""
+        def write() -> Coroutine[Any, Any, bool]:
+            entry = self.make_entry(operation, kind, **make_fields())
+            return self.journal.write(entry)
+
+        return await self.receive(EntryRequest(operation, write, **request_options))
+
+    async def end_of_wait(
+        self, operation: Operation, begun: JournalEntry, reason: str, signal: str = "", *, resume_restarts: bool = False
+    ) -> JournalEntry:
+        """Return the signal's entry, or a TIMEOUT entry once `begun.wait_ms` have passed.
+
+        resume_restarts: the time counts anew when a failed run is resumed.
+        """
         if not begun.HasField("wait_ms"):  # the wait has no time limit
             return await self.receive(EntryRequest(operation, signal=signal, reason=reason, is_wait=True))
-        start_ms = self.journal.timeout_start_ms(begun) if reason == "timeout" else begun.time_ms
+        start_ms = self.journal.timeout_start_ms(begun) if resume_restarts else begun.time_ms
         due_ms = start_ms + begun.wait_ms
-        return await self.record(
-            operation, Kind.TIMEOUT, fields=dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
-        )
+        return await self.record(operation, Kind.TIMEOUT, signal=signal, due_ms=due_ms, reason=reason, is_wait=True)
+
+    def begin_timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that sleeps for a timer of asyncio."""
+        wait_ms = None  # a timer beyond the longest duration never fires
+        if 1000 * seconds <= DURATION_MS_MAX:
+            wait_ms = math.ceil(round(1000 * seconds, 3))  # a floating-point error must not add a millisecond
+        operation = self.begin_operation("timer", "asyncio", identity=[is_sleep], variant=wait_ms or 0)
+        if is_sleep:
+            self.note_sleep(operation, wait_ms or 0)
+
+        async def sleep() -> None:
+            begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
+            reason = "timer" if is_sleep else "timeout"
+            ended = await self.end_of_wait(operation, begun, reason, resume_restarts=not is_sleep)
+            if not operation.is_handling_error:
+                operation.branch.last_timer_entries = [begun.number, ended.number]
+
+        return sleep()
 
     def _interrupt(self, request: EntryRequest) -> None:
         """Cancel a step, and record that once it has ended, unless it has an entry by then.
@@ -253,87 +243,58 @@ class Run(ABC):
         The entry fixes the order of events for later replays, and keeps the step from committing late.
         """
 
-        async def record() -> None:
+        async def write_interruption() -> None:
             if not (request.done() or self.journal.undelivered[request.operation.key]):
                 fields = {"state": CANCELLED, "error": "the step was interrupted", "wait_ms": 0}
-                await self.journal.write(self.entry(request.operation, Kind.RETRY, **fields))
+                await self.journal.write(self.make_entry(request.operation, Kind.RETRY, **fields))
 
-        self._actions.interrupt(request, record)
-
-    async def cancel_children(self, note: str = "") -> None:
-        """Cancel the unfinished children, and then write the CANCELLING entry."""
-        slots = asyncio.Semaphore(ACTIONS_MAX)
-
-        async def cancel(id_: str) -> None:
-            async with slots:
-                await self.journal.store.cancel_child(id_)
-
-        await asyncio.gather(*map(cancel, self.journal.index.children.values()))
-        await self.journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling", data=note.encode()))
+        self.actions.interrupt(request, write_interruption)
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt, and return a `CancelledError` for the caller to raise. The function never sees `reason`."""
         if not self.is_closed:
-            self._error = RunStopped(reason) if isinstance(reason, Failure) else reason
+            self.stop_error = RunStopped(reason) if isinstance(reason, Failure) else reason
             self.is_closed = True
-        self._changed.set()
+        self.changed.set()
         return asyncio.CancelledError()
 
-    # The methods that the run's event loop calls
+    # Waiting and waking
 
-    def timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
-        """Return a coroutine that sleeps for a timer of asyncio."""
-        wait_ms = None  # a timer beyond the longest duration never fires
-        if 1000 * seconds <= DURATION_MS_MAX:
-            wait_ms = math.ceil(round(1000 * seconds, 3))  # a floating-point error must not add a millisecond
-        operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
-        if is_sleep:
-            self.note_sleep(operation, wait_ms or 0)
+    async def idle(self) -> None:
+        """Wait until something has changed or an action is due. If nothing happens, read the new entries."""
+        if self.loop.is_busy:
+            seconds = SPIN_SECONDS
+        elif self.deliveries.wait_count:
+            seconds = POLL_SECONDS
+        else:
+            seconds = CANCEL_POLLS * POLL_SECONDS
+        if due_ms := self.actions.next_due_ms():
+            seconds = min(seconds, (due_ms - self.journal.clock.now_ms()) / 1000)
+        if not await self.wait_for_change(max(seconds, 0.001)):
+            await self.journal.refresh()
 
-        async def sleep() -> None:
-            begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
-            ended = await self.wait(operation, begun, "timer" if is_sleep else "timeout")
-            if not operation.is_handling_error:
-                operation.branch.last_timer_entries = [begun.number, ended.number]
-
-        return sleep()
-
-    def refuse_io(self, what: str) -> BaseException:
-        """Fail the run for I/O outside a step. `what` describes the I/O, and may already name its line."""
-        line = self.loop.branches.current().calling_line()
-        where = "" if " at " in what else f" at {line}"
-        return self.stop(Failure(f"the workflow's function {what}{where}; do I/O in a step", is_final=True))
-
-    def allow_io(self, what: str = "") -> None:
-        """Admit I/O outside a step, or raise if this run may do none. If `what` names a call, warn once per line."""
-        if not self.journal.store.allows_io or self.is_closed:
-            raise self.stop(UNDECIDED)
-        if not what:
-            return
-
-        line = self.loop.branches.current().calling_line()
-        if line not in self._io_sites:
-            self._io_sites.add(line)
-            log.warning(
-                "workflow does I/O outside a step; each replay repeats it",
-                task=self.journal.store.id,
-                call=what,
-                line=line,
-            )
+    async def wait_for_change(self, seconds: float) -> bool:
+        """Wait until something wakes the run. Returns False if the time has run out first."""
+        try:
+            async with asyncio.timeout(seconds):
+                return await self.changed.wait()
+        except TimeoutError:
+            return False
 
     def wake(self) -> None:
-        self._changed.set()
+        self.changed.set()
 
-    def _offer(self, slot: str) -> None:
+    def _entry_added(self, slot: str) -> None:
+        """Called by the journal with the name of the queue in which a new entry awaits its delivery."""
         self.deliveries.offer(slot)
         # A step that writes an entry is about to end, and `_action_ended` wakes the run then.
-        if asyncio.current_task() not in self._actions.steps.running:
-            self._changed.set()
+        if asyncio.current_task() not in self.actions.steps.running:
+            self.changed.set()
 
     def _action_ended(self, error: BaseException | None) -> None:
         if error is not None:
             self.stop(error)
-        self._changed.set()
+        self.changed.set()
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         """Note that a branch is about to raise. A subclass may return a future for which it must wait first."""
@@ -341,157 +302,26 @@ class Run(ABC):
         self.causes.blame_timer(error, branch.last_timer_entries)
         return None
 
-    # The attempt
+    # The life cycle
 
     def enter_attempt(self, attempt: Attempt) -> None:
         """Go on in a new attempt, after `Journal.load_more`."""
         # In all branches, `current()` still returns the first attempt's object, so that object takes on the new state.
-        self._attempt.__dict__ = vars(attempt)
-        self._expect_more()
+        self.attempt.__dict__ = vars(attempt)
+        self._load_records()
         self.step_failures.clear()
         self.loop.branches.attempt_context = copy_context()
-
-    async def advance(self) -> Suspension | None:
-        """Run the function until it has finished, or can be suspended. Raises `RunStopped`."""
-        actions = self._actions
-        while True:
-            await self._deliver_all()
-            if not self.is_finished:
-                self._start_actions()
-            if not (actions.steps.running or actions.writes.running):
-                if self.is_finished:
-                    return None
-                if self._is_handing_over or not self._may_wake_without_entry:
-                    return self._suspension()
-            await self._wait()
-
-    @property
-    def _may_wake_without_entry(self) -> bool:
-        """Whether a branch may go on without an entry, because it polls or awaits a foreign thread."""
-        return self.loop.is_busy or bool(self.loop.branches.awaiting_untracked)
-
-    @property
-    def _is_handing_over(self) -> bool:
-        """Whether the worker is stopping, and leaves the next steps to another one."""
-        return bool(self._actions.steps.ready) and self.journal.store.is_stopping()
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the function has ended, and its remaining branches are only waiting."""
-        return self.root.done() and len(self.deliveries.requests) == self.deliveries.wait_count
-
-    async def _deliver_all(self) -> None:
-        """Let the branches run and deliver entries, until they are blocked and no entry is requested."""
-        for delivered in count(1):
-            await self._run_branches()
-            if not await self._deliver_next():
-                break
-            if delivered % DELIVERIES_MAX == 0:
-                await asyncio.sleep(0)
-        if self._actions.next_due_ms() and not self.journal.store.is_dry:
-            self._actions.advance_to(self.journal.clock.now_ms())
-
-    async def _run_branches(self) -> None:
-        """Let the branches run until they are blocked, or are assumed to be in a polling loop."""
-        loop = self.loop
-        while True:
-            self._changed.clear()
-            loop.run_ready()
-            if self._error is not None:
-                raise self._error
-            if not self._has_polled:
-                self._busy_rounds = self._busy_rounds + 1 if loop.is_busy else 0
-                self._has_polled = self._busy_rounds >= BUSY_ROUNDS
-            may_block_soon = self._busy_rounds > 0 and not self._has_polled
-            if may_block_soon:
-                await asyncio.sleep(0)
-            elif loop.host_calls:
-                await loop.finish_host_call()
-            else:
-                break
-        if self._may_wake_without_entry:
-            self.is_repeatable = False
-
-    def _deliver(self) -> None:
-        """Deliver the oldest entry, which advances the loop's time."""
-        entry = self.deliveries.deliver()
-        if self._origin_ms is None and entry.key:  # a signal has no key, and may be older than the run's start
-            self._origin_ms = entry.time_ms - entry.took_ms
-        if self._origin_ms is not None:
-            self.loop.seconds = max(self.loop.seconds, (entry.time_ms - self._origin_ms) / 1000)
-
-    def _may_start(self, request: EntryRequest) -> bool:
-        if not request.is_effect:
-            return True
-        if request.operation.is_handling_error and self._actions.interrupted:
-            return False  # compensation must not overtake an interrupted step that is still running
-        return not self.journal.store.is_stopping()
-
-    async def _wait(self) -> None:
-        """Wait until something has changed, an action is due, or it is time to look for new entries."""
-        if self.loop.is_busy:
-            seconds = SPIN_SECONDS
-        elif self.deliveries.wait_count:
-            seconds = POLL_SECONDS
-        else:
-            seconds = CANCEL_POLLS * POLL_SECONDS
-        if due_ms := self._actions.next_due_ms():
-            seconds = min(seconds, (due_ms - self.journal.clock.now_ms()) / 1000)
-        if not await self._wait_for_change(max(seconds, 0.001)):
-            await self.journal.refresh()
-
-    async def _wait_for_change(self, seconds: float) -> bool:
-        """Wait until something wakes the run. Returns False if the time has run out first."""
-        try:
-            async with asyncio.timeout(seconds):
-                return await self._changed.wait()
-        except TimeoutError:
-            return False
-
-    def _suspension(self) -> Suspension:
-        """Return what the run waits for. Raises `RunStopped` if nothing could ever wake it."""
-        suspension = partial(Suspension, seen=self.journal.last_number, received_signals=self.journal.received_signals)
-        if self._is_handing_over:
-            return suspension(until_ms=DUE_AT_ONCE_MS, reason="another worker")
-        if not self.deliveries.requests:
-            lines = sorted({branch.blocked_line() for branch in self.loop.branches.live})
-            problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
-            raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
-        reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))
-        return suspension(until_ms=self._actions.next_due_ms(), reason=reason[:1000])
 
     async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self.is_closed = True
-        running = [task for task in (*self._actions.steps.running, *self._actions.writes.running) if task.cancel()]
-        for request in self.deliveries.requests:
-            request.interrupt = None
-            request.cancel()
-
-        may_take_time = running or self.loop.branches.live
-        time_limit = asyncio.timeout(CLOSE_SECONDS) if may_take_time else nullcontext()
-        try:
-            with suppress(TimeoutError):
-                async with time_limit:
-                    await self._cancel_branches()
-                    if running:
-                        await asyncio.wait(running)
-        finally:
-            self.loop.close()
-
-    async def _cancel_branches(self) -> None:
-        loop = self.loop
-        for _ in range(CLOSE_ROUNDS):
-            loop.cancel_all()
-            loop.run_ready()
-            while loop.host_calls:
-                await loop.finish_host_call()
-                loop.run_ready()
-            if not loop.branches.live:
-                return
+        await shut_down(self.loop, self.actions, self.deliveries.requests)
 
     def release(self) -> None:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""
-        if not (self.loop.branches.live or self._actions.steps.running or self._actions.writes.running):
-            self.loop.branches.root = None
-            del self.journal, self.replay, self.loop, self.deliveries, self.root, self._actions
+        if not self.loop.branches.live and not self.actions.is_any_running:
+            self._delete_parts()
+
+    def _delete_parts(self) -> None:
+        self.loop.branches.root = None
+        del self.journal, self.replay, self.loop, self.deliveries, self.root, self.actions

@@ -25,7 +25,10 @@ INVENTED_MAX: Final = 10_000  # a dry run gives up after this many entries that 
 
 
 class Store:
-    """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
+    """The client with which a workflow run reads and appends to its journal, and controls its child tasks.
+
+    It retries each call for as long as the worker lets the attempt run, and raises `RunStopped` or `ClientError`.
+    """
 
     is_dry = False
     allows_io = True  # whether the workflow's function may do I/O outside steps
@@ -40,25 +43,28 @@ class Store:
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
 
     def new_attempt(self, name: str, number: int) -> Attempt:
-        """Return the object that `current()` returns during one try of a step."""
-        run = self._attempt
-        step = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
+        """Return the object that `current()` returns during one try of a step. It inherits from the run's attempt."""
+        parent = self._attempt
+        step = Attempt(
+            parent.id, number, parent._report_progress, token=parent.token, app=parent._app, on_outage=parent._on_outage
+        )
         step.name = name
-        step.results = run.results
-        step.failure = run.failure
-        step._limits = run._limits
-        step.headers = run.headers
+        step.results = parent.results
+        step.failure = parent.failure
+        step._limits = parent._limits
+        step.headers = parent.headers
         return step
 
     async def read(self, after: int) -> TaskJournalResponse:
-        """Return a page of the journal. The first page may have come with the assignment, and needs no request."""
-        assigned = self._attempt._journal
+        """Return a page of the entries after this number."""
+        first_page = self._attempt._journal
         self._attempt._journal = None
-        if assigned is not None:
-            return assigned
+        if first_page is not None:  # it has come with the assignment of the task, and serves the first read
+            return first_page
         return await self._retry(lambda: self._tasks._journal_page(self.id, after))
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
+        """Change the journal, in one commit with a step's transaction and the tasks that it submits."""
         request = TaskCompleteRequest(
             id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks or None, **txn_field(txn)
         )
@@ -72,39 +78,62 @@ class Store:
             await self._retry(lambda: self._tasks.cancel(id_, exact=True))
 
     async def resume_child(self, id_: str) -> None:
+        """Retry a failed child task of this run."""
         child = await self._retry(lambda: self._tasks.get(id_))
         if child.parent != self.id:
             raise errors.NotFound("another task has taken its id")
         await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call through outages and rate limits. A rate limit shows in the task's progress."""
-        reason = ""
-        logged_at = 0.0
-        is_held_back = False
+        """Repeat a call through outages and rate limits."""
+        reporter: _WaitReporter | None = None  # most calls never need one
         while True:
             try:
                 result = await call()
-                if is_held_back:
-                    self._attempt.progress("is no longer held back")
+                if reporter is not None:
+                    reporter.report_success()
                 return result
-            except errors.StaleAttempt:
-                raise RunStopped(STOPPED) from None
             except errors.ClientError as error:
-                if error.reason_code == Reason.JOURNAL_FULL:
-                    raise RunStopped(Failure(error.message, is_final=True)) from None
+                _stop_run_if_fatal(error)
                 if not _is_transient(error):
                     raise
-
-                if error.message != reason or self.clock() > logged_at + REMINDER_SECONDS:
-                    reason = error.message
-                    logged_at = self.clock()
-                    log.warning("workflow waits for the cluster", task=self.id, reason=reason)
-                if isinstance(error, errors.RateLimited):
-                    is_held_back = True
-                    self._attempt.progress(f"held back: {reason.removeprefix(RATE_LIMITED)}")
+                reporter = reporter or _WaitReporter(self._attempt, self.clock)
+                reporter.report_error(error)
             self._attempt._on_outage()
             await asyncio.sleep(RETRY_SECONDS)
+
+
+@final
+class _WaitReporter:
+    """Shows why a call is being retried: in the log, and for a rate limit also in the task's progress."""
+
+    def __init__(self, attempt: Attempt, clock: Callable[[], float]) -> None:
+        self._attempt = attempt
+        self._clock = clock
+        self._logged_reason = ""
+        self._logged_at = 0.0
+        self._was_rate_limited = False
+
+    def report_error(self, error: errors.ClientError) -> None:
+        reason = error.message
+        if reason != self._logged_reason or self._clock() > self._logged_at + REMINDER_SECONDS:
+            self._logged_reason = reason
+            self._logged_at = self._clock()
+            log.warning("workflow waits for the cluster", task=self._attempt.id, reason=reason)
+        if isinstance(error, errors.RateLimited):
+            self._was_rate_limited = True
+            self._attempt.progress(f"held back: {reason.removeprefix(RATE_LIMITED)}")
+
+    def report_success(self) -> None:
+        if self._was_rate_limited:
+            self._attempt.progress("is no longer held back")
+
+
+def _stop_run_if_fatal(error: errors.ClientError) -> None:
+    if isinstance(error, errors.StaleAttempt):  # the run is no longer assigned to this attempt
+        raise RunStopped(STOPPED) from None
+    if error.reason_code == Reason.JOURNAL_FULL:
+        raise RunStopped(Failure(error.message, is_final=True)) from None
 
 
 def _is_transient(error: errors.ClientError) -> bool:
@@ -115,7 +144,7 @@ def _is_transient(error: errors.ClientError) -> bool:
 
 @final
 class DryStore(Store):
-    """Serves a copy of a journal for a dry run. New entries are *invented*: they never reach the cluster."""
+    """Serves a copy of a journal for a replay without effects. New entries are *invented*: they stay in memory."""
 
     is_dry = True
 
@@ -127,8 +156,8 @@ class DryStore(Store):
         self.clock = lambda: 0.0
         self._journal = journal
         # The number of the last entry that is not invented.
-        self.last_real = journal.entries[-1].number if journal.entries else 0
-        self._last = self.last_real
+        self.last_real_number = journal.entries[-1].number if journal.entries else 0
+        self._last_number = self.last_real_number
 
     async def read(self, after: int) -> TaskJournalResponse:
         journal = self._journal
@@ -138,12 +167,12 @@ class DryStore(Store):
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
         """Pretend to append an entry. From then on the run rests on invented data, so it may do no more I/O."""
-        if self._last - self.last_real >= INVENTED_MAX:
+        if self._last_number - self.last_real_number >= INVENTED_MAX:
             raise RunStopped(UNDECIDED)
         if checkpoint.HasField("entry"):
-            self._last += 1
+            self._last_number += 1
         self.allows_io = False
-        return TaskCompleteResponse(completed=True, number=self._last, time_ms=self._journal.now_ms)
+        return TaskCompleteResponse(completed=True, number=self._last_number, time_ms=self._journal.now_ms)
 
     async def cancel_child(self, id_: str) -> None:
         pass

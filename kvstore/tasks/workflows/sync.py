@@ -10,8 +10,8 @@ from kvstore.tasks.workflows import children, reports, values, waits
 from kvstore.tasks.workflows.errors import Cancelled, StepFailed
 from kvstore.tasks.workflows.function import continue_as_new
 from kvstore.tasks.workflows.reports import is_replaying, logger
-from kvstore.tasks.workflows.steps import StepDefaults
-from kvstore.tasks.workflows.threads import blocking, run_branch
+from kvstore.tasks.workflows.steps import StepBase
+from kvstore.tasks.workflows.sync_bridge import blocking, run_branch
 
 __all__ = [
     "Cancelled",
@@ -37,7 +37,7 @@ R = TypeVar("R")
 
 
 @final
-class Step(StepDefaults):
+class Step(StepBase):
     """The blocking form of `kvstore.tasks.workflows.step`."""
 
     @overload

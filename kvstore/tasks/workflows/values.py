@@ -13,7 +13,7 @@ from kvstore.client.task_ids import check_name
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.run import current_run
-from kvstore.tasks.workflows.threads import awaited
+from kvstore.tasks.workflows.sync_bridge import awaited
 
 
 @awaited
@@ -59,4 +59,5 @@ async def _recorded(kind: str, name: str, make: Callable[[], str]) -> JournalEnt
     """Return the value's journal entry. If there is none yet, write one with the JSON text that `make` returns."""
     check_name("a value", name)
     run = current_run()
-    return await run.record(run.operation(kind, name, name), Kind.VALUE, lambda: {"data": make().encode()})
+    operation = run.begin_operation(kind, name, identity=[name])
+    return await run.record(operation, Kind.VALUE, lambda: {"data": make().encode()})

@@ -1,4 +1,8 @@
-"""Sleeping, and waiting for signals."""
+"""Sleeping, and waiting for signals, in a workflow.
+
+A SLEEP or WAIT entry in the run's journal marks the start, and a TIMEOUT or SIGNAL entry the end. An error is *blamed*
+on the entries that have caused it, so that they are ignored if it fails the run and the run is resumed.
+"""
 
 import json
 from collections.abc import Coroutine
@@ -12,7 +16,7 @@ from kvstore.common import codec
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.threads import awaited
+from kvstore.tasks.workflows.sync_bridge import awaited
 
 T = TypeVar("T")
 
@@ -34,12 +38,11 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     elif name:
         check_name("a sleep", name)
 
-    identity = name or wait_ms
-    operation = run.operation("sleep", name, identity)
+    operation = run.begin_operation("sleep", name, identity=[name or wait_ms])
     if not name:
         run.note_sleep(operation, wait_ms)
     begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
-    await run.wait(operation, begun, f"sleep {name}".rstrip())
+    await run.end_of_wait(operation, begun, f"sleep {name}".rstrip())
 
 
 @overload
@@ -63,29 +66,36 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     def fields() -> dict[str, Any]:
         return {"wait_ms": None if timeout is None else _remaining_ms(run, timeout)}
 
-    # A signal that is there already is taken without an entry, so that competing waits get signals in their order.
-    operation = run.operation("wait", name, name)
-    begun = await run.record(operation, Kind.WAIT, fields, signal=name)
-    entry = begun
-    if begun.kind == Kind.WAIT:
-        entry = await run.wait(operation, begun, reason=f"signal {name}", signal=name)
-    if entry.kind == Kind.TIMEOUT:
-        raise run.causes.blame(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
-    return _signal_value(run, entry, name, kind)
+    operation = run.begin_operation("wait", name, identity=[name])
+    # A signal that has already arrived is returned in place of a WAIT entry, so competing waits get signals in order.
+    first_entry = await run.record(operation, Kind.WAIT, fields, signal=name)
+    must_wait = first_entry.kind == Kind.WAIT
+    if must_wait:
+        outcome = await run.end_of_wait(operation, first_entry, reason=f"signal {name}", signal=name)
+    else:
+        outcome = first_entry
+
+    if outcome.kind == Kind.TIMEOUT:
+        error = TimeoutError(f"the signal {name} has not arrived in time")
+        run.causes.blame(error, entry_numbers=[first_entry.number, outcome.number])
+        raise error
+    return _signal_value(run, outcome, name, value_type=kind)
 
 
-def _signal_value(run: Run, entry: JournalEntry, name: str, kind: Any) -> Any:
+def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
     unknown = run.unknown_result(entry)
     if unknown is not None:  # a dry run has invented the entry
         return unknown
 
-    warn(codec.key_warning(f"the signal {name}", entry.data, kind))
-    if kind in (bool, int, float) and entry.data.startswith(b'"'):
-        log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=kind.__name__)
+    warn(codec.key_warning(f"the signal {name}", entry.data, value_type))
+    if value_type in (bool, int, float) and entry.data.startswith(b'"'):
+        log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=value_type.__name__)
     try:
-        return codec.decode_untagged(json.loads(entry.data or b"null"), kind)
+        return codec.decode_untagged(json.loads(entry.data or b"null"), value_type)
     except Exception as error:  # a constructor or a validator may raise anything
-        raise run.causes.blame(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
+        unfit = ValueError(f"the signal {name} has an unfit value: {error}")
+        run.causes.blame(unfit, entry_numbers=[entry.number])
+        raise unfit from error
 
 
 def _checked_ms(option: str, value: Duration | datetime) -> int:
@@ -96,8 +106,8 @@ def _checked_ms(option: str, value: Duration | datetime) -> int:
 
 
 def _remaining_ms(run: Run, value: Duration | datetime) -> int:
-    remaining_ms = _checked_ms("", value)  # it was validated before, so no error needs the option's name
+    """Return how long to wait from now, by the cluster's clock."""
     if isinstance(value, datetime):
         now_unix_ms = run.journal.clock.now_ms() - run.journal.offset_ms
-        remaining_ms -= now_unix_ms
-    return max(remaining_ms, 0)
+        return max(time_ms("time", value) - now_unix_ms, 0)
+    return max(duration_ms("duration", value), 0)

@@ -35,7 +35,7 @@ class Additions:
     def pass_record(self, number: int) -> None:
         """Tell the new calls since the previous record that this record follows them."""
         for operation in self._since_last_record:
-            operation.next_record = number
+            operation.next_record_number = number
         self._since_last_record.clear()
 
 

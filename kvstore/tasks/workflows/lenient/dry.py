@@ -22,7 +22,7 @@ from kvstore.tasks.workflows.errors import UNDECIDED
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.lenient.verdicts import astray
+from kvstore.tasks.workflows.lenient.verdicts import divergence_failure
 from kvstore.tasks.workflows.replay import identity_of
 from kvstore.tasks.workflows.run import Run
 
@@ -79,7 +79,7 @@ class Guesses:
         recorded_kind = "child" if record.kind == Kind.CHILD else "step"
         if recorded_kind != operation.kind:
             return None
-        self._verdicts[identity_of(record)] = astray(operation, record)
+        self._verdicts[identity_of(record)] = divergence_failure(operation, record)
         return record.key
 
     def _is_new_effect(self, operation: LenientOperation) -> bool:

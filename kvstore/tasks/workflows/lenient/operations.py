@@ -3,7 +3,7 @@
 An operation is one call of a step, a child, a sleep or a wait, made by a *branch*, which is an asyncio task of the run.
 Its *record* is its first journal entry, if an earlier attempt has written that. Entries are numbered from 1, so 0 means
 none. If the journal has `1 reserve, 2 ship`, and new code calls `audit` between the two, then `audit` has no record and
-is *inserted*, with `previous_record` 1 and `next_record` 2.
+is *inserted*, with `previous_record_number` 1 and `next_record_number` 2.
 
 The kinds of operations that wait are:
 
@@ -41,8 +41,8 @@ class LenientOperation(Operation):
     backdated_to: int = 0  # its entries are delivered just before the entry with this number
     # The numbers of the records that the replay reached just before and just after this call. The call may have
     # replaced a record between the two.
-    previous_record: int = 0
-    next_record: float = inf
+    previous_record_number: int = 0
+    next_record_number: float = inf
 
     def __post_init__(self) -> None:
         self.site = self.branch.calling_site()

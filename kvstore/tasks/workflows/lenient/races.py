@@ -53,7 +53,7 @@ class Races:
 
     def _had_ended(self, operation: LenientOperation, cursor: int) -> bool:
         """Whether an earlier attempt came as far as `cursor` without cancelling the operation, and wrote its end."""
-        is_recorded_since_resume = operation.record_number > self._journal.rewinds.last_at
+        is_recorded_since_resume = operation.record_number > self._journal.rewinds.last_resume_number
         if not is_recorded_since_resume:  # a run that was resumed after a failure may take another path
             return False
         end = self._journal.recorded_end(operation.key)

@@ -48,8 +48,8 @@ class LenientReplay(Replay[LenientOperation]):
 
     # The unclaimed records, which `self.unclaimed` holds by key, in the journal's order
 
-    def _expect(self, entry: JournalEntry) -> None:
-        super()._expect(entry)
+    def _add_unclaimed(self, entry: JournalEntry) -> None:
+        super()._add_unclaimed(entry)
         self.is_verdict_due = True
         if entry.kind in EFFECTS:
             self.unclaimed_effects.add(entry)
@@ -87,7 +87,7 @@ class LenientReplay(Replay[LenientOperation]):
     def begin(self, operation: LenientOperation) -> None:
         """Let a new operation claim its key, and note the position of the call."""
         super().begin(operation)
-        operation.previous_record = self.position.last_call
+        operation.previous_record_number = self.position.last_call
         operation.called_after = self.position.cursor
         # A timer that is cancelled at once never waits for an entry. So it counts as cancelled until it begins to wait.
         if operation.kind == "timer":
@@ -130,7 +130,7 @@ class LenientReplay(Replay[LenientOperation]):
             return True
         # A call in an exception handler is suspect if a record of any kind lies ahead, because the replay may have
         # raised where the earlier attempt continued normally.
-        return operation.is_handling_error and _last_number(self.unclaimed) > operation.previous_record
+        return operation.is_handling_error and _last_number(self.unclaimed) > operation.previous_record_number
 
     def note_blocked(self) -> None:
         """Note that all of the run's tasks are blocked, and check whether they have cancelled a past race's winner."""
@@ -181,7 +181,7 @@ class LenientReplay(Replay[LenientOperation]):
     def _treat_as_new(self, step: LenientOperation) -> None:
         """Take away the record of a step that the old code interrupted. If new code runs it, that is an addition."""
         step.record_number = 0
-        step.previous_record = self.position.last_record
+        step.previous_record_number = self.position.last_record
 
 
 def _last_number(records: dict[str, JournalEntry]) -> int:

@@ -1,12 +1,19 @@
-"""The places in the user's code from which operations are called."""
+"""The places in a workflow's code from which it calls steps, children, sleeps and waits.
+
+A site gives an error message its line, lets a replay recognise an `asyncio.sleep` whose duration has changed, and shows
+whether a call is cleanup, which may still run after a cancellation.
+"""
 
 import linecache
 from types import FrameType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.lenient.bytecode import Line, line_digest
-from kvstore.tasks.workflows.lines import shown_line, user_frames
+from kvstore.tasks.workflows.lines import shown_index, shown_line, user_frames
+
+_DIGEST_MIN: Final = 1  # in the journal, 0 means that a call has no digest
+_DIGEST_COUNT: Final = 2**32
 
 
 class Site(NamedTuple):
@@ -22,19 +29,26 @@ class Site(NamedTuple):
         return shown_line([(call.code.co_filename, call.number) for call in self.calls])
 
     @property
+    def _shown_call(self) -> Line | None:
+        """The call that `line` names."""
+        if not self.calls:
+            return None
+        files = [call.code.co_filename for call in self.calls]
+        return self.calls[shown_index(files)]
+
+    @property
     def code_digest(self) -> int:
-        """A digest of the loaded code of `line`. It is never 0, which marks an operation that has no line."""
-        shown = self.line
-        for call in self.calls:
-            if shown == f"{call.code.co_filename}:{call.number}":
-                return 1 + line_digest(call) % 2**32
-        return 1
+        """A digest of the loaded code of `line`."""
+        call = self._shown_call
+        if call is None:
+            return _DIGEST_MIN
+        return _DIGEST_MIN + line_digest(call) % _DIGEST_COUNT
 
     @property
     def text_digest(self) -> bytes:
         """A digest of the text of `line`, only for workers of version 0.3 and for the records that they wrote."""
-        file, _, number = self.line.rpartition(":")
-        text = linecache.getline(file, int(number)) if number.isdigit() else ""
+        call = self._shown_call
+        text = linecache.getline(call.code.co_filename, call.number) if call and call.number else ""
         return digest(text.strip())[:8].encode()
 
     @property
@@ -44,7 +58,10 @@ class Site(NamedTuple):
 
     @property
     def precedes_work(self) -> bool:
-        """Whether an `await`, a step or a child follows before the end of the enclosing `except` or `finally` block."""
+        """Whether the enclosing `except` or `finally` block goes on with another `await`, step or child.
+
+        In a handler that calls `await sleep(5)` and then `await step(refund)`, this holds only for the sleep.
+        """
         for call in self.calls:
             if call.precedes_work:
                 return True

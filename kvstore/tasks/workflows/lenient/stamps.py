@@ -1,19 +1,21 @@
-"""Tells a call that new code has added to the past from one that a crash has interrupted. Neither has a record.
+"""Distinguishes a call that new code has added to a run's past from a call that a crash has interrupted.
 
-Suppose that a replay calls `gather(step(a), step(b))`, and the journal has a record only for `a`. Either the worker
-crashed while `b` was running, or the old code never called `b`. To tell which, each entry has a *stamp*: how far the
-run had come, and which calls were in progress. If the stamp of `a` does not list `b`, then `b` is new.
+Neither has an entry in the journal. So each entry has a *stamp*, which lists the other calls that were in progress:
+
+    1  STEP reserve
+    2  STEP charge     settled_until=2, in_progress=[mail]
+
+This stamp says: "Of my calls before the delivery of entry 2, only `mail` has no entry yet." If a replay calls `charge`,
+`mail` and `audit` after entry 1, then `mail` was interrupted, and `audit` is new.
 
 A suspension is evidence too, because a run is suspended only when none of its steps is in progress.
 
-Progress is measured in the numbers of journal entries. The `cursor` is the newest delivered entry, and an
-operation's `called_after` is the cursor at its call. Evidence from before a failed run was last resumed
-(`rewinds.last_at`) does not count.
+Positions are entry numbers. The `cursor` is the newest delivered entry, and `called_after` is the cursor at a call.
 """
 
-from math import inf
 from typing import Final, final
 
+from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.entries import NOTE, Kind
 from kvstore.tasks.workflows.journal import Journal
@@ -22,86 +24,103 @@ from kvstore.tasks.workflows.lenient.records import Stamp
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 IN_PROGRESS_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
-SIGNALLED_MAX: Final = 16  # the maximum number of signalled waits in a stamp; the others go into the next stamp
+SIGNALLED_MAX: Final = 16  # a stamp also lists up to this many waits that have got their signal
 
 
 @final
 class Stamps:
+    """Makes the stamps of this attempt, and draws conclusions from those of earlier attempts."""
+
     def __init__(self, journal: Journal, replay: LenientReplay, deliveries: Deliveries) -> None:
         self._journal = journal
-        self._replay = replay
+        self._position = replay.position
+        self._unrecorded = replay.unrecorded  # the calls that have no entry
         self._deliveries = deliveries
-        # The number of the newest entry without such a stamp. Version 0.3 and strict workflows write those entries.
-        self._last_unstamped = 0
-        # The last suspension counts as evidence only if the newest record has a stamp and is not backdated.
-        self._is_suspension_evidence = False
+        self._last_unstamped_number = 0  # version 0.3 and strict workflows write entries without a `Stamp`
+        self._newest_stamp: Stamp | None = None  # that of the newest loaded entry, if it has one
 
-    def read(self) -> None:
-        """Read the stamps of earlier attempts, and store their evidence in the replay."""
-        for entry in self._journal.past.newly_loaded:
-            if entry.kind == Kind.CANCELLING or entry.key == NOTE:
-                continue
-            stamp = Stamp.of(entry)
-            self._is_suspension_evidence = stamp is not None and not stamp.backdated_to
-            if stamp is None:
-                self._last_unstamped = entry.number
-            elif entry.number > self._journal.rewinds.last_at:
-                self._replay.unrecorded.read_stamp(stamp)
+    # Leaving evidence
 
     def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
-        """Return the stamp for an entry of the operation. A full stamp takes waits out of `newly_signalled`.
+        """Return the stamp for an entry of the operation.
 
         is_late: the operation ends although it was cancelled, and must not look like the winner of its race.
         """
-        replay = self._replay
-        if replay.position.is_backdated_here(operation):  # it is inserted into the past, and so shows no progress
-            return Stamp(backdated_to=operation.backdated_to, line_digest=operation.line_digest)
-        if is_late or len(replay.unrecorded.in_progress) > IN_PROGRESS_MAX:
-            return Stamp(line_digest=operation.line_digest)
+        without_evidence = Stamp(line_digest=operation.line_digest)  # identifies only the calling line of a sleep
+        if self._position.is_backdated_here(operation):  # a call that is inserted into the past shows no progress
+            return without_evidence._replace(backdated_to=operation.backdated_to)
+        if is_late or len(self._unrecorded.in_progress) > IN_PROGRESS_MAX:
+            return without_evidence
+        return self._progress_stamp(operation)
 
-        others = [call.short_hash for call in replay.unrecorded.in_progress if call is not operation]
-        signalled = replay.unrecorded.newly_signalled[:SIGNALLED_MAX]
-        del replay.unrecorded.newly_signalled[:SIGNALLED_MAX]
+    def _progress_stamp(self, operation: LenientOperation) -> Stamp:
+        # When the run was last blocked, it had made all the calls that precede the next entry.
+        next_number = self._position.blocked_at + 1
+        others = [call.short_hash for call in self._unrecorded.in_progress if call is not operation]
+        signalled = self._unrecorded.take_newly_signalled(SIGNALLED_MAX)
         return Stamp(
-            line_digest=operation.line_digest,
-            settled_until=replay.position.blocked_at + 1,
-            in_progress=others,
-            signalled=signalled,
+            line_digest=operation.line_digest, settled_until=next_number, in_progress=others, signalled=signalled
         )
 
+    def last_seen_before_unstarted_steps(self) -> int:
+        """Return the position at which a stopping worker suspends a run whose next steps it has not started.
+
+        The next worker must not take those steps for new ones. If they were called after entry 5, this returns 5. But
+        if a recorded call is waiting too, a suspension at 5 would look like an ordinary one, so this returns 4.
+        """
+        first_called_after = next((call.called_after for call in self._unrecorded.in_progress), self._position.cursor)
+        is_recorded_call_waiting = any(operation_of(request).has_entry for request in self._deliveries.requests)
+        return max(first_called_after - 1, 0) if is_recorded_call_waiting else first_called_after
+
+    # Using evidence
+
+    def read(self) -> None:
+        """Read the stamps of the entries that the journal has newly loaded."""
+        entries = [entry for entry in self._journal.past.newly_loaded if _belongs_to_call(entry)]
+        for entry in entries:
+            stamp = Stamp.of(entry)
+            if stamp is None:
+                self._last_unstamped_number = entry.number
+            elif not self._was_resumed_since(entry.number):
+                self._unrecorded.read_stamp(stamp)
+        if entries:
+            self._newest_stamp = Stamp.of(entries[-1])
+
     def is_new(self, operation: LenientOperation) -> bool:
-        """Whether earlier attempts have certainly passed the current point without this unrecorded operation."""
-        cursor = self._replay.position.cursor
-        if cursor < self._last_unstamped or operation.called_after != cursor:
-            return False
-        if self._replay.unrecorded.was_in_progress(operation):
-            return False
-        return cursor < self._replay.unrecorded.furthest_stamp.settled_until or self._was_suspended_without(operation)
+        """Whether earlier attempts have certainly passed the current position without this unrecorded call."""
+        cursor = self._position.cursor
+        if cursor < self._last_unstamped_number:
+            return False  # the evidence has a gap ahead
+        if operation.called_after != cursor:
+            return False  # the replay has moved on since the call
+        if self._unrecorded.was_in_progress(operation):
+            return False  # a crash has interrupted it
+        stamp_would_list_it = cursor < self._unrecorded.furthest_stamp.settled_until
+        return stamp_would_list_it or self._was_suspended_without(operation)
 
     def _was_suspended_without(self, operation: LenientOperation) -> bool:
         """Whether the run's last suspension would have waited for the operation, had it been called."""
-        if not self._is_suspension_evidence:
-            return False
         suspended_at = self._journal.past.suspended_at
-        cancelled_at = min(self._journal.index.cancel_requests, default=inf)
-        is_before_resume = suspended_at <= self._journal.rewinds.last_at
-        if is_before_resume or suspended_at >= cancelled_at:
+        if operation.called_after > suspended_at or not self._is_suspension_evidence(suspended_at):
             return False
-
         if operation.called_after < suspended_at:
-            return operation.kind == "step"  # other operations may lose a race without leaving a record
-        if operation.called_after == suspended_at:
-            return operation.kind in ("step", "patch") and self._deliveries.was_waiting_at(suspended_at)
-        return False
+            return operation.kind == "step"  # a later entry may have cancelled any other call without a trace
+        # No entry came between the call and the suspension, so a call of `patched` would have been recorded too.
+        return operation.kind in ("step", "patch") and self._deliveries.was_waiting_at(suspended_at)
 
-    def seen_at_hand_over(self) -> int:
-        """Return the `Suspension.seen` for a stopping worker, which leaves steps that it has not started.
+    def _is_suspension_evidence(self, suspended_at: int) -> bool:
+        if self._newest_stamp is None:
+            return False  # the worker followed other rules
+        if self._newest_stamp.backdated_to:
+            return False  # the run may have been waiting at a call that was inserted into its past
+        if any(number <= suspended_at for number in self._journal.index.cancel_requests):
+            return False  # a cancellation keeps steps from starting
+        return not self._was_resumed_since(suspended_at)
 
-        This entry number is no later than the calls of those steps, so that `is_new` on the next worker does not
-        mistake them for added steps.
-        """
-        in_progress = self._replay.unrecorded.in_progress
-        first_call_at = next((call.called_after for call in in_progress), self._replay.position.cursor)
-        has_records = any(operation_of(request).has_entry for request in self._deliveries.requests)
-        # With a recorded operation waiting, a suspension at that very entry would look like an ordinary wait.
-        return max(first_call_at - 1, 0) if has_records else first_call_at
+    def _was_resumed_since(self, entry_number: int) -> bool:
+        """Whether the run has failed and was resumed since that entry, which then proves nothing."""
+        return entry_number <= self._journal.rewinds.last_resume_number
+
+
+def _belongs_to_call(entry: JournalEntry) -> bool:
+    return entry.kind != Kind.CANCELLING and entry.key != NOTE

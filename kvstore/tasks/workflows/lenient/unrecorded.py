@@ -38,6 +38,12 @@ class Unrecorded:
             self.newly_signalled.append(operation.short_hash)
         self.in_progress.pop(operation, None)
 
+    def take_newly_signalled(self, limit: int) -> list[int]:
+        """Remove and return the oldest hashes. The others remain for the next stamp."""
+        hashes = self.newly_signalled[:limit]
+        del self.newly_signalled[:limit]
+        return hashes
+
     def read_stamp(self, stamp: Stamp) -> None:
         self._signalled.update(stamp.signalled)
         if stamp.settled_until >= self.furthest_stamp.settled_until:

@@ -22,17 +22,19 @@ from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.replay import describe, unknown_patch, went_astray
 
 
-def verdict_on(replay: LenientReplay, *, is_complete: bool) -> Failure | None:
+def find_divergence(replay: LenientReplay, *, is_complete: bool) -> Failure | None:
     """Return why the attempt must not go on, or None.
 
-    is_complete: the replay will claim no further records. Otherwise, only the records that are next count.
+    is_complete: the replay will claim no further records. If false, it has stopped midway, so a record further
+        ahead may yet be claimed.
     """
     if not replay.unclaimed:
         return None
-    if replay.races.suspected_reversal is not None:
-        return replay.races.suspected_reversal
+    race_failure = replay.races.suspected_reversal
+    if race_failure is not None:
+        return race_failure
 
-    # An unclaimed patch that was True shows that the run has taken a path which this worker's code lacks.
+    # The run once took the new path of an `if await patched(name)`. Code that does not ask again lacks that path.
     next_number = replay.next_unclaimed(replay.position.last_record)
     for patch in replay.unclaimed_patches.values():
         if is_complete or patch.number <= next_number:
@@ -41,7 +43,7 @@ def verdict_on(replay: LenientReplay, *, is_complete: bool) -> Failure | None:
     for operation in replay.additions.operations:
         record = _replaced_record(replay, operation, is_complete=is_complete)
         if record is not None:
-            return astray(operation, record)
+            return divergence_failure(operation, record)
     return None
 
 
@@ -64,21 +66,23 @@ def _repeats(operation: LenientOperation, record: JournalEntry) -> bool:
     """Whether the operation would call the function of an unclaimed record a second time."""
     if record.name != operation.name or record.kind not in EFFECTS:
         return False
-    return record.number > operation.previous_record or reserves_name(record)
+    lies_ahead = record.number > operation.previous_record_number  # the same call may have got other arguments
+    may_have_moved = reserves_name(record)  # the replay has skipped the recorded call, and may be making it now
+    return lies_ahead or may_have_moved
 
 
 def _displaces(operation: LenientOperation, record: JournalEntry) -> bool:
     """Whether the record lies between the recorded calls that precede and follow the added operation."""
-    if record.is_inserted:  # during a deploy, the older code does not come to the steps that the newer has inserted
+    if record.is_inserted:  # newer code has added that step, so a worker with older code rightly skips it
         return False
-    return operation.previous_record < record.number < operation.next_record
+    return operation.previous_record_number < record.number < operation.next_record_number
 
 
-def astray(operation: LenientOperation, entry: JournalEntry) -> Failure:
-    """Return the failure for an operation that is called where the journal has this entry."""
-    how = " with other arguments" if entry.name == operation.name else ""
+def divergence_failure(operation: LenientOperation, record: JournalEntry) -> Failure:
+    """Return the failure for an operation that is called where the journal has this record."""
+    how = " with other arguments" if record.name == operation.name else ""
     why = f" to handle {operation.handled_error:.200}" if operation.handled_error else ""
     call = f"it calls the {operation.kind} {operation.name}{why}"
     return went_astray(
-        operation.site.line, f"{call}, but entry {entry.number} of the journal is {describe(entry)}{how}"
+        operation.site.line, f"{call}, but entry {record.number} of the journal is {describe(record)}{how}"
     )

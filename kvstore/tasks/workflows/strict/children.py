@@ -14,9 +14,8 @@ class ChildCanceller:
     The run learns a child's id only when the submission has ended, so an earlier cancellation would miss that child.
     """
 
-    def __init__(self, actions: Actions, cancel_children: Action) -> None:
+    def __init__(self, actions: Actions) -> None:
         self._actions = actions
-        self._cancel_children = cancel_children
         self._submissions: list[EntryRequest] = []
         self._has_started = False
 
@@ -25,12 +24,12 @@ class ChildCanceller:
         self._submissions = self._running_submissions()
         self._submissions += [request for request in started_requests if request.operation.kind == "child"]
 
-    def start_if_ready(self) -> None:
+    def start_if_ready(self, cancel_children: Action) -> None:
         """Start to cancel the children in the background, at most once."""
         if self._has_started or self._running_submissions():
             return
         self._has_started = True
-        self._actions.start(self._cancel_children, self._actions.writes, copy_context())
+        self._actions.start(cancel_children, self._actions.writes, copy_context())
 
     def _running_submissions(self) -> list[EntryRequest]:
         return [request for request in self._submissions if request.task in self._actions.steps.running]

@@ -1,13 +1,16 @@
 """Finds out whether a strict replay differs from the earlier attempts, and describes how.
 
 A *record* is the journal entry that an earlier attempt wrote for a call. A *stamp* in an entry holds a *fingerprint*,
-which is a hash of the run's state at that time. A replay that differs from either fails with the message that it "went
-astray". *Lenient* code is a version of the workflow without `strict=True`.
+which is a hash of the run's state at that time. A replay that differs from either fails with a message such as:
+
+    the replay went astray at shop.py:12: it calls the step bill, but entry 2 of the journal is the step charge
+
+*Lenient* code is a version of the workflow without `strict=True`.
 """
 
 from dataclasses import dataclass
 
-from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.branches import Branches
 from kvstore.tasks.workflows.entries import Kind
@@ -18,36 +21,58 @@ from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
 
 
 @dataclass(slots=True)
-class Differences:
+class DifferenceFinder:
+    """Compares a replay with its journal, at moments when all its branches (asyncio tasks) are blocked."""
+
     journal: Journal
     replay: StrictReplay
     deliveries: StrictDeliveries
     branches: Branches
 
-    def compare_before(self, number: float) -> Failure | None:
-        """Return how the replay differs before the delivery of this entry (or at END_OF_JOURNAL), or None.
+    def find_before(self, entry_number: float) -> Failure | None:
+        """Return how the replay differs, or None. The stamps that agree with the replay are consumed.
 
-        The stamps that agree with the replay are consumed.
+        entry_number: the entry that is delivered next, or END_OF_JOURNAL, which is infinity.
         """
-        record = self.replay.skipped_record(number)
+        record = self.replay.skipped_record(entry_number)
         if record is not None:
             if record.kind == Kind.PATCH:
                 return unknown_patch(record)
-            return self._astray(f"entry {record.number} of the journal is {describe(record)}", record)
+            return self._contrast_with(f"entry {record.number} of the journal is {describe(record)}", record)
 
-        stamp = self.replay.consume_stamps(number, self.deliveries.fingerprint)
-        if stamp is not None:
-            return self._astray(f"the run had made other calls before entry {stamp.taken_after + 1} of the journal")
+        mismatching_stamp = self.replay.consume_stamps(entry_number, self.deliveries.fingerprint)
+        if mismatching_stamp is not None:
+            next_number = mismatching_stamp.taken_after + 1
+            return self._contrast_with(f"the run had made other calls before entry {next_number} of the journal")
 
-        interruption = self.deliveries.missed_interruption(number)
+        interruption = self._missed_interruption(entry_number)
         if interruption is not None:
-            return self._astray(f"the run had interrupted {describe(interruption)} at entry {number} of the journal")
+            step = describe(interruption)
+            return self._contrast_with(f"the run had interrupted {step} at entry {entry_number} of the journal")
 
-        if number == END_OF_JOURNAL and self._has_added_call_before_suspension():
-            return self._astray(
-                f"the run had waited without it after entry {self.journal.past.suspended_at} of the journal"
-            )
+        if entry_number == END_OF_JOURNAL and self._has_added_call_before_suspension():
+            suspended_at = self.journal.past.suspended_at
+            return self._contrast_with(f"the run had waited without it after entry {suspended_at} of the journal")
         return None
+
+    def _missed_interruption(self, entry_number: float) -> JournalEntry | None:
+        """Return the entry if it says that a step was cancelled, as by a timeout, but the replay still awaits it."""
+        is_from_earlier_attempt = entry_number <= self.journal.past.loaded_until
+        if not is_from_earlier_attempt or self._was_resumed_since(entry_number):
+            return None
+        delivery = self.deliveries.select_next()
+        if delivery is None or delivery.entry.number != entry_number:
+            return None  # no call waits for this entry
+
+        entry = delivery.entry
+        is_interruption = entry.kind == Kind.RETRY and entry.state == CANCELLED
+        if is_interruption and not delivery.request.is_interrupted:
+            return entry
+        return None
+
+    def _was_resumed_since(self, entry_number: float) -> bool:
+        """Whether the run has failed and was resumed since that entry, which then proves nothing."""
+        return entry_number <= self.journal.rewinds.last_resume_number
 
     def _unrecorded_calls(self) -> list[Operation]:
         """Return the waiting operations that have no record, the latest first."""
@@ -57,31 +82,34 @@ class Differences:
     def _has_added_call_before_suspension(self) -> bool:
         """Whether a call without a record precedes a suspension by lenient code.
 
-        That code leaves no fingerprints, but suspends a run only when each waiting call has a record. So a call
-        without one must have been added since. A suspension from before the run was last resumed proves nothing.
+        That code leaves no fingerprints, but suspends a run only when each waiting call has a record. If it did so
+        after entry 5, then a call that the replay makes after entry 4 and that has no record must be new.
         """
-        suspended_at = self.journal.past.suspended_at  # the number of the last entry that the run had read by then
-        if not self.replay.follows_lenient_code or suspended_at <= self.journal.rewinds.last_at:
+        suspended_after = self.journal.past.suspended_at
+        if not self.replay.follows_lenient_code or self._was_resumed_since(suspended_after):
+            return False
+        calls = self._unrecorded_calls()
+        if not calls:
             return False
 
-        earliest = min([call.called_after for call in self._unrecorded_calls()], default=END_OF_JOURNAL)
-        if earliest == suspended_at:
+        first_called_after = min(call.called_after for call in calls)
+        if first_called_after == suspended_after:
             # If the run was not waiting, a stopping worker suspended it, and may have left this call unstarted.
-            return self.deliveries.was_waiting_at(suspended_at)
-        return earliest < suspended_at
+            return self.deliveries.was_waiting_at(suspended_after)
+        return first_called_after < suspended_after
 
-    def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
-        """Return a failure that contrasts what the function does now with `past`."""
+    def _contrast_with(self, journal_says: str, record: JournalEntry | None = None) -> Failure:
+        """Return a failure that contrasts what the function does now with `journal_says`."""
         unrecorded = self._unrecorded_calls()
         if not unrecorded:
-            return went_astray(line="", difference=f"{self._describe_activity()}, but {past}")
+            return went_astray(line="", difference=f"{self._describe_activity()}, but {journal_says}")
 
         operation = unrecorded[0]
         if record is not None:
             operation = _most_similar(unrecorded, record)
-            past += _describe_mismatch(operation, record)
+            journal_says += _describe_mismatch(operation, record)
         call = f"the {operation.kind} {operation.name}".rstrip()
-        return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {past}")
+        return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {journal_says}")
 
     def _describe_activity(self) -> str:
         root = self.branches.root

@@ -1,0 +1,178 @@
+"""Chooses what a run does next if its code may have changed: deliver an entry, run an added call, or be cancelled.
+
+A replayed call *claims* its *record*, the first journal entry that an earlier attempt wrote for it.
+
+    journal            new code
+    1  STEP reserve    await step(reserve)
+                       await wait_for("approval")    # added
+    2  STEP ship       await step(ship)
+
+At the wait, record 2 is unclaimed. A *probe*, which is a trial replay that skips added waits, shows that the code still
+calls `ship`. So the deliveries pause until the wait has ended, and the wait is *backdated*: its entries get the *rank*
+1.5. Entries are delivered by rank, which is otherwise their number.
+"""
+
+from abc import abstractmethod
+from contextvars import copy_context
+from functools import partial
+from math import inf
+from typing import Final
+
+from kvstore.tasks.workflows.deliveries import FIRST_EVENT
+from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.lenient.cancellation import Phase
+from kvstore.tasks.workflows.lenient.deliveries import BACKDATED_LEAD, LenientDeliveries
+from kvstore.tasks.workflows.lenient.forecast import Probe
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientReplay
+from kvstore.tasks.workflows.lenient.run import LenientRun
+from kvstore.tasks.workflows.lenient.sleeps import adopt_changed_sleep
+from kvstore.tasks.workflows.replay import describe, went_astray
+from kvstore.tasks.workflows.scheduler import Scheduler
+
+NO_ENTRY: Final = inf  # the next rank when nothing can be delivered
+
+
+class LenientScheduler(Scheduler):
+    """`Scheduler.advance` calls `_deliver_next` until that returns False, then `_start_actions`, and repeats both."""
+
+    run: LenientRun
+    replay: LenientReplay
+    deliveries: LenientDeliveries
+
+    @abstractmethod
+    async def _probe(self) -> Probe:
+        """Find out which records the code still claims once its added calls have ended."""
+
+    @property
+    def _will_claim_no_more(self) -> bool:
+        """Whether the replay will claim no further records. It still may after a pending step or an added wait."""
+        if self.is_finished or self.replay.is_past_all_records:
+            return True
+        if self.actions.steps.ready:
+            return False
+        return not any(_is_added(operation_of(request)) for request in self.deliveries.requests)
+
+    # Delivering entries
+
+    async def _deliver_next(self) -> bool:
+        """Make one move, after which the run's asyncio tasks go on. Returns False if there is nothing to do."""
+        run = self.run
+        self.replay.note_blocked()
+        if not self.deliveries.compensations:
+            has_passed_on_cancellation = run.unwinding.advance()  # from one asyncio task to the next
+            if has_passed_on_cancellation:
+                return True
+
+        # Once the function has ended, its remaining tasks must not consume signals.
+        events_blocked_from = FIRST_EVENT if run.root.done() else run.cancellation.events_blocked_from
+        rank = self.deliveries.adopt_until_next_rank(events_blocked_from)
+        if self.replay.unclaimed:
+            must_choose_again = await self._examine_skipped_record(rank)
+            if must_choose_again:
+                return True
+
+        is_paused = self._pause_for_insertions(rank)
+        if not is_paused:
+            return self._deliver_or_cancel(rank)
+        # Only the backdated call may go on, with a signal or a child's end that has arrived for it.
+        if self.deliveries.deliver_event_early(events_blocked_from):
+            return True
+        return self._deliver_or_cancel(NO_ENTRY)
+
+    def _deliver_or_cancel(self, rank: float) -> bool:
+        """Deliver the entry of this rank, or the cancellation if it comes first. Returns False if there is neither."""
+        if self._is_cancelled_before(rank):
+            self.run.is_cancelled = True
+            self.run.is_root_cancelled = not self.run.root.done()
+            self.run.cancellation.raise_in_operations()
+            return True
+        if rank == NO_ENTRY:
+            return False
+
+        entry = self.deliveries.deliver()
+        is_backdated = rank != int(rank)  # it lies between two entry numbers
+        if not is_backdated:  # a backdated entry is newer than those that follow it
+            self._advance_time_to(entry)
+        return True
+
+    def _is_cancelled_before(self, rank: float) -> bool:
+        """Whether the turn of the CANCELLING entry has come."""
+        cancelling_number = self.journal.index.cancelling_at  # the entry's number, or 0 if there is none
+        if not cancelling_number or cancelling_number >= rank:
+            return False
+        return not self.is_finished and self.run.cancellation.is_drained
+
+    def _moves_replay_forward(self, rank: float) -> bool:
+        """Whether an entry comes after the last delivered entry, and after what is backdated to that point."""
+        rank_if_backdated_here = self.replay.position.cursor + 1 - BACKDATED_LEAD
+        return rank > rank_if_backdated_here
+
+    async def _examine_skipped_record(self, rank: float, /) -> bool:
+        """If the next delivery would skip an unclaimed record, run a probe, or give the record to a changed sleep.
+
+        Returns whether it has done either, so that the next entry must be chosen again.
+        """
+        forecast = self.run.forecast
+        if not self._moves_replay_forward(rank):
+            return False
+        if not self.run.insertions.would_skip_record(min(rank, self.deliveries.adoption.limit)):
+            return False
+
+        if forecast.probe is None or forecast.is_outdated(forecast.probe):
+            forecast.probe = await self._probe()
+            return True
+        return adopt_changed_sleep(self.journal, self.replay, self.deliveries, forecast.probe)
+
+    def _pause_for_insertions(self, rank: float) -> bool:
+        """Backdate the operations that keep the function from a record. Returns whether the next entry must wait."""
+        if not self._moves_replay_forward(rank):
+            return False
+        insertions = self.run.insertions
+        before = min(rank, self.deliveries.adoption.limit)
+        # Once the function has ended, its remaining tasks get no signals, so a pause for their waits would never end.
+        missed = None if self.run.root.done() else insertions.find_missed_record(before)
+        insertions.update_pause(missed)
+        return insertions.is_paused
+
+    # Starting steps and writes
+
+    def _start_actions(self) -> None:
+        """Start the ready steps and writes. If a cancellation is due, begin it instead, once nothing is running."""
+        actions = self.actions
+        cancellation = self.run.cancellation
+        is_cancellation_due = not actions.steps.running and cancellation.is_drained
+        if is_cancellation_due and actions.writes.running:
+            return
+        if is_cancellation_due:
+            self._refuse_cancellation_in_past()
+            note = cancellation.begin_cancelling_children()
+            actions.start(partial(self._cancel_children, note), actions.steps, copy_context())
+        elif cancellation.phase is not Phase.CANCELLING_CHILDREN:
+            actions.start_ready(self._may_start)
+
+    def _refuse_cancellation_in_past(self) -> None:
+        """Fail the run if it would be cancelled at a wait that new code has added before completed calls.
+
+        Raising `Cancelled` at that wait would skip the compensation of those calls.
+        """
+        if self.run.root.done():
+            return
+        record = self.run.forecast.find_completed_call_after_added_wait()
+        if record is not None:
+            past = f"entry {record.number} of the journal, {describe(record)}"
+            raise RunStopped(went_astray(line="", difference=f"it is cancelled at a wait that was added before {past}"))
+
+    def _may_start(self, request: EntryRequest) -> bool:
+        is_stopped = request.is_effect and self.run.cancellation.is_pending
+        if is_stopped and not self.run.cancellation.must_wait_for(request):
+            return False
+        return super()._may_start(request) and self.run.insertions.may_start(request)
+
+
+def _is_added(operation: LenientOperation) -> bool:
+    """Whether new code has added this waiting operation."""
+    if operation.is_inserted:
+        return True
+    return not operation.has_record and operation.kind != "result"  # waiting for a child's result leaves no record

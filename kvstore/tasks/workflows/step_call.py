@@ -1,0 +1,223 @@
+"""Carries out one call of a workflow's step: tries its function, and records each try in the run's journal.
+
+    1  RETRY charge, wait_ms=1000    the first try has raised
+    2  STEP charge                   the second has returned; a last try that raises also gets a STEP entry
+
+The workflow learns the outcome only from these entries, so a replay that finds them does not call the function.
+"""
+
+import asyncio
+import inspect
+import random
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final
+
+from kvstore.client import tracing
+from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations
+from kvstore.client.logs import Logger, log_once
+from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
+from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
+from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.django import check_async_connections
+from kvstore.tasks.errors import NonRetryable
+from kvstore.tasks.signature import Signature
+from kvstore.tasks.workflows.causes import ReturnedStep
+from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.error_records import dump_error
+from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
+from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.run import Run
+from kvstore.tasks.workflows.threads import call_in_thread
+
+log = Logger(__name__)
+
+CONFLICT_SECONDS: Final = 0.005  # after each conflict, a step waits up to this much longer before it runs again
+
+
+@dataclass(slots=True)
+class StepCall:
+    """`outcome` is awaited by the workflow's function, and the tries run on the worker's event loop."""
+
+    run: Run
+    operation: Operation  # identifies this call in the journal
+    function: "partial[Any]"  # with its arguments
+    signature: Signature
+    template: Task  # the parsed options that steps share with tasks
+    options: Mapping[str, Any]  # the `StepOptions`
+
+    async def outcome(self) -> Any:
+        """Return the step's result, or raise its error. Each try that the journal has no entry for is run now."""
+        run = self.run
+        operation = self.operation
+        failed_entry_numbers: list[int] = []
+        entry = await run.receive(EntryRequest(operation, partial(self._try, try_number=1)))
+        while entry.kind == Kind.RETRY:
+            due_ms = 0  # at once
+            if entry.state != CANCELLED:  # an interruption does not count as a failed try
+                failed_entry_numbers.append(entry.number)
+                due_ms = entry.time_ms + entry.wait_ms
+            next_try = partial(self._try, try_number=len(failed_entry_numbers) + 1)
+            request = EntryRequest(operation, next_try, due_ms=due_ms, reason=f"retry of {operation.name}")
+            entry = await run.receive(request)
+
+        # If the run fails and is resumed, `causes` tells which steps to try again.
+        if entry.error:
+            raise run.causes.blame(load_error(entry), [*failed_entry_numbers, entry.number])
+        run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is run.root))
+        return self._decode_result(entry)
+
+    def _decode_result(self, entry: JournalEntry) -> Any:
+        unknown = self.run.unknown_result(entry)
+        if unknown is not None:  # a dry run, which only tests the workflow's code, has not called the function
+            return None if self.signature.returns_none else unknown
+        result = decode_or_stop(self.run, self.signature.decode_result, entry.data)
+        if self.operation.has_record and self.signature.contradicts(result):
+            text = "a step's recorded result does not have its return type"
+            log_once(log, text, step=self.operation.name, recorded=type(result).__name__)
+        return result
+
+    async def _try(self, try_number: int) -> None:
+        """Call the function, and write an entry for its result or its exception."""
+        journal = self.run.journal
+        if journal.store.is_dry:
+            await journal.write(self.run.make_entry(self.operation, Kind.STEP))
+            return
+
+        started = asyncio.get_running_loop().time()
+        self.run.step_failures.pop(self.operation.key, None)
+        try:
+            with tracing.step(self.operation.name, try_number):
+                await self._call_and_commit(try_number)
+            return
+        except RunStopped:
+            raise
+        except BaseException as error:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise asyncio.CancelledError from error
+            entry = self._report_failure(error, try_number, started)
+        await journal.write(entry)
+
+    def _report_failure(self, error: BaseException, try_number: int, started: float) -> JournalEntry:
+        """Log a failed try, and return the entry to write for it."""
+        run = self.run
+        failure = Failure.of(error)
+        wait_ms = self._retry_wait_ms(error, failure, try_number)
+        report = log.warning
+        if wait_ms is None:
+            entry = failed_entry(run, self.operation, error, failure.error)
+            _warn_of_lost_parts(error, entry)
+        else:
+            # It is made as a STEP entry, because only those are marked if they follow a cancellation.
+            entry = run.make_entry(self.operation, Kind.STEP, data=b"", error=failure.error, wait_ms=wait_ms)
+            entry.kind = Kind.RETRY
+            if failure.is_requested:  # the function has asked for the retry
+                report = log.info
+            else:
+                run.step_failures[self.operation.key] = failure
+
+        entry.took_ms = round(1000 * (asyncio.get_running_loop().time() - started))
+        run_id = run.journal.store.id
+        report("step failed", task=run_id, step=entry.name, attempt=try_number, exception=failure.traceback)
+        return entry
+
+    def _retry_wait_ms(self, error: BaseException, failure: Failure, try_number: int) -> int | None:
+        """Return the wait before the next try, or None if there is no further try."""
+        is_incurable = failure.is_final or isinstance(error, TooManyOperations | DuplicateKey)
+        if is_incurable or try_number > retries(self.template):
+            return None
+        if "retry_if" in self.options and not self.options["retry_if"](error):
+            return None
+
+        delay: Duration | None = failure.delay
+        if delay is None and "retry_after" in self.options:
+            delay = self.options["retry_after"](error)
+        if delay is not None:
+            return duration_ms("after", delay)
+
+        task = Task(id=self._idempotency_key())  # the id seeds the jitter
+        task.MergeFrom(self.template)
+        return backoff_ms(task, try_number)
+
+    async def _call_and_commit(self, try_number: int) -> None:
+        """Call the function, and commit its writes with its entry. Repeat both after a conflict with another write."""
+        journal = self.run.journal
+        loop = asyncio.get_running_loop()
+        last_conditions = None
+        for conflicts in range(1, CONFLICTS_MAX + 1):
+            started = loop.time()
+            attempt = journal.store.new_attempt(self.operation.name, try_number)
+            attempt.idempotency_key = self._idempotency_key()
+            entry = self.run.make_entry(self.operation, Kind.STEP, data=await self._call_with_timeout(attempt))
+            entry.took_ms = round(1000 * (loop.time() - started))
+            txn = attempt.request()
+            if await journal.write(entry, txn, attempt.tasks):
+                return
+            # A condition was false. The next call reads newer values, so it does not use up a retry. But if the
+            # conditions are the same as last time, calling the function again would not help.
+            if txn is None or list(txn.compare) == last_conditions:
+                break
+            last_conditions = list(txn.compare)
+            await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
+        raise StepFailed(CONDITION_FALSE)
+
+    async def _call_with_timeout(self, attempt: Attempt) -> bytes:
+        """Call the function within its time limit, and return its encoded result."""
+        running.set(attempt)
+        seconds = self.template.run_timeout_ms / 1000
+        limit = asyncio.timeout(seconds) if seconds else None
+        try:
+            async with limit or nullcontext():
+                is_async = inspect.iscoroutinefunction(self.function.func)
+                if is_async:
+                    result = self.function()
+                else:
+                    result = await call_in_thread(self.function, partial(self._cancel_thread, attempt, limit))
+                if is_async or inspect.isawaitable(result):
+                    check_async_connections()
+                    result = await result
+        except BaseException as error:
+            attempt.is_cancelled = True  # a thread cannot be interrupted, but may poll this
+            if _has_expired(limit):
+                raise TimeoutError(f"the step took longer than {seconds:g} s") from error
+            raise
+        try:
+            return self.signature.encode_result(result)
+        except ClientError as error:
+            raise NonRetryable(error.message) from None  # another try would only repeat the step's effects
+
+    def _cancel_thread(self, attempt: Attempt, limit: asyncio.Timeout | None) -> bool:
+        """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
+        attempt.is_cancelled = True
+        return not _has_expired(limit) and not self.run.is_closed
+
+    def _idempotency_key(self) -> str:
+        return digest(self.run.journal.store.id, self.run.journal.serial, self.operation.key)
+
+
+def _has_expired(limit: asyncio.Timeout | None) -> bool:
+    return limit is not None and limit.expired()
+
+
+def decode_or_stop(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
+    """Decode a recorded result. If it no longer fits its annotation, fail the run without running compensation."""
+    try:
+        return decode(data)
+    except ValueError as error:
+        raise run.stop(replace(Failure.of(error), is_final=True)) from None
+
+
+def failed_entry(run: Run, operation: Operation, error: BaseException, text: str) -> JournalEntry:
+    return run.make_entry(operation, Kind.STEP, data=dump_error(error), error=text)
+
+
+def _warn_of_lost_parts(error: BaseException, entry: JournalEntry) -> None:
+    if lost := lost_parts(error, entry):
+        log_once(log, "a step's exception arrives without some of its parts", step=entry.name, lost=lost)

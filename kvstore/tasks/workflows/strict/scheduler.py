@@ -1,0 +1,172 @@
+"""Drives a run of a workflow with `strict=True`, and fails it if its replay differs from its journal.
+
+The run's entries have *stamps* with a *fingerprint*, which is a hash of the run's state. Before each delivery of an
+entry, the replay is compared with them. Steps start only when nothing is left to deliver, so a replay that differs has
+no effect. A *branch* is one of the run's asyncio tasks, and `root` is the branch of the workflow's function.
+"""
+
+from typing import Final, final
+
+from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
+from kvstore.tasks.workflows.deliveries import FIRST_EVENT
+from kvstore.tasks.workflows.entries import NOTE, Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.scheduler import Scheduler
+from kvstore.tasks.workflows.spinning import SPIN_SECONDS
+from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
+from kvstore.tasks.workflows.strict.differences import DifferenceFinder
+from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
+from kvstore.tasks.workflows.strict.run import StrictRun
+from kvstore.tasks.workflows.strict.stamps import NO_FINGERPRINT, Stamp
+
+STRAGGLER_SECONDS: Final = 10.0  # how long a replay waits for a branch that polls, or that awaits a foreign thread
+
+
+@final
+class StrictScheduler(Scheduler):
+    """`Scheduler.advance` calls `_deliver_next` until that returns False, then `_start_actions`, and repeats both."""
+
+    run: StrictRun
+    replay: StrictReplay
+    deliveries: StrictDeliveries
+
+    def __init__(self, run: StrictRun) -> None:
+        super().__init__(run)
+        self._differences = DifferenceFinder(run.journal, run.replay, run.deliveries, run.loop.branches)
+
+    # Delivering entries
+
+    async def _deliver_next(self) -> bool:
+        """Compare the replay with the journal, and deliver the next entry. Returns False if there is none."""
+        number = self._next_number()
+        if self._differences.find_before(number) is not None:
+            number = await self._await_stragglers()
+        if self.replay.is_in_unverified_past:  # there is no fingerprint here, so collect other evidence
+            self.run.unverified_past.note_blocked_replay(has_function_ended=self.run.root.done())
+
+        if number == END_OF_JOURNAL:
+            # The next entries record this state, unless it depends on timing, which a replay could not repeat.
+            fingerprint = self.deliveries.fingerprint if self.run.is_repeatable else NO_FINGERPRINT
+            self.run.stamp = Stamp(self.journal.last_number, fingerprint)
+            return False
+        if number == self._pending_cancel_number:
+            self._deliver_cancellation()
+        else:
+            self._advance_time_to(self.deliveries.deliver())
+        return True
+
+    def _next_number(self) -> float:
+        """Return the number of the next entry to deliver, or END_OF_JOURNAL, which is above all numbers."""
+        if self.run.root.done():  # the remaining branches must not consume signals
+            delivery = self.deliveries.select_next(events_blocked_from=FIRST_EVENT)
+        else:
+            delivery = self.deliveries.select_next()
+        requested_number = END_OF_JOURNAL if delivery is None else delivery.rank
+        cancel_number = self._pending_cancel_number
+        if cancel_number is None:
+            return requested_number
+        return min(requested_number, cancel_number)
+
+    async def _await_stragglers(self) -> float:
+        """Give branches that poll or await a thread time to catch up with the journal.
+
+        Returns the next entry's number once the replay agrees with the journal. Raises `RunStopped` if it does not.
+        """
+        deadline = self.run.loop.host.time() + STRAGGLER_SECONDS
+        while True:
+            number = self._next_number()
+            failure = self._differences.find_before(number)
+            if failure is None:
+                return number
+            if not self._may_wake_without_entry or self.run.loop.host.time() > deadline:
+                raise RunStopped(failure)
+            await self.run.wait_for_change(SPIN_SECONDS)
+            await self._run_branches()
+
+    # Suspending
+
+    async def advance(self) -> Suspension | None:
+        """Run the function until it has finished (None), or must wait without a worker (a `Suspension`).
+
+        Some progress leads to no new entry, as when one of two branches ends. Before the run is suspended, such
+        progress gets an entry that holds only a stamp, so that later replays are compared with it too.
+        """
+        while True:
+            suspension = await super().advance()
+            if suspension is None:
+                return None
+            if not self._has_unstamped_progress():
+                break
+            numbers = self.run.stamp.numbers()
+            await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
+
+        if self._is_leaving_steps_to_next_worker:
+            self._keep_unstarted_steps_out_of_past(suspension)
+        return suspension
+
+    def _keep_unstarted_steps_out_of_past(self, suspension: Suspension) -> None:
+        """Keep the next worker from mistaking the steps that this one has not started for changed code.
+
+        If the newest entries were written without `strict=True`, there is no fingerprint. The next worker then expects
+        an entry for each call before `suspension.seen`, so that number must not advance.
+        """
+        if self.replay.follows_lenient_code:
+            suspension.seen = self.journal.past.suspended_at
+
+    def _has_unstamped_progress(self) -> bool:
+        """Whether an operation has ended since the newest fingerprint in the journal was taken."""
+        last_end = self.deliveries.last_end_number
+        if not last_end or self.run.stamp.fingerprint == NO_FINGERPRINT:
+            return False
+        if self._is_leaving_steps_to_next_worker:  # the run is not waiting: another worker continues it at once
+            return False
+
+        for entry in reversed(self.journal.entries):
+            if entry.number <= last_end:
+                break
+            if Stamp.of(entry).taken_after >= last_end:
+                return False
+        return True
+
+    # Cancellation has three stages:
+    #
+    # 1. Requested: the journal has a CANCEL entry, which waits for its turn like any other entry.
+    # 2. Delivered (`is_cancelled`): the function's asyncio task, `root`, is cancelled, so it gets a `CancelledError`.
+    # 3. Propagated: the run's children are cancelled, and a CANCELLING entry records that. Only then may the function
+    #    start further steps and children to clean up. A child that started earlier would be cancelled with the others.
+
+    @property
+    def _pending_cancel_number(self) -> int | None:
+        """The number of the CANCEL entry that has yet to be delivered, if there is one."""
+        if self.run.is_cancelled or self.run.root.done():
+            return None
+        cancel_numbers = self.journal.index.cancel_requests
+        return cancel_numbers[0] if cancel_numbers else None
+
+    def _deliver_cancellation(self) -> None:
+        self.run.is_cancelled = True
+        self.replay.last_delivered = max(self.replay.last_delivered, self.journal.index.cancel_requests[0])
+        self.run.is_root_cancelled = self.run.root.cancel()
+
+    @property
+    def _must_cancel_children(self) -> bool:
+        """Whether the cancellation is delivered, but not yet propagated."""
+        has_cancelling_entry = self.journal.index.cancelling_at != 0
+        return self.run.is_cancelled and not has_cancelling_entry
+
+    @property
+    def is_finished(self) -> bool:
+        return super().is_finished and not self._must_cancel_children
+
+    def _start_actions(self) -> None:
+        if self._must_cancel_children:
+            self.run.child_canceller.start_if_ready(self._cancel_children)
+        started_requests = self.actions.start_ready(self._may_start)
+        self.run.child_canceller.track_submissions(started_requests)
+
+    def _may_start(self, request: EntryRequest) -> bool:
+        if not super()._may_start(request):
+            return False
+        must_await_propagation = request.is_effect and self._must_cancel_children
+        return not must_await_propagation

@@ -1,0 +1,35 @@
+"""The *stamp* that a run with `strict=True` puts on each journal entry, so that replays can be compared with it.
+
+Whenever all asyncio tasks of a run are blocked, its state follows from the journal so far. Its *fingerprint* is a hash
+of which call has received which entry, and of the calls that are waiting. A stamp holds the latest fingerprint.
+"""
+
+from typing import Final, NamedTuple
+
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.workflows.entries import STRICT_STAMP, stamp_of
+
+NO_FINGERPRINT: Final = 0
+
+
+class Stamp(NamedTuple):
+    """What an entry records about the run's state. Journals store these fields as numbers, in this order."""
+
+    taken_after: int = 0  # the number of the newest entry when the fingerprint was taken
+    fingerprint: int = NO_FINGERPRINT
+    called_after: int = 0  # the number of the newest delivered entry when the stamped operation was called
+    is_handling_error: int = 0  # 1 if the operation was called while an exception was being handled
+
+    @staticmethod
+    def of(entry: JournalEntry) -> "Stamp":
+        """Return the entry's stamp, which is all zeros if it has none. Any further numbers are ignored."""
+        return Stamp(*stamp_of(entry, STRICT_STAMP)[: len(Stamp._fields)])
+
+    def numbers(self) -> list[int]:
+        """Encode the stamp for `JournalEntry.numbers`."""
+        return [STRICT_STAMP, *self]
+
+
+def has_stamp(entry: JournalEntry) -> bool:
+    """Whether the entry has such a stamp. Code without `strict=True` writes none."""
+    return bool(stamp_of(entry, STRICT_STAMP))
