@@ -31,7 +31,7 @@ from kvstore.services.tasks import checks as task_checks
 from kvstore.services.tasks import lists as task_lists
 from kvstore.services.tasks import new_tasks, write_requests
 from kvstore.services.tasks import service as task_service
-from kvstore.services.topics import dispatch, subscriptions
+from kvstore.services.topics import definitions, dispatch
 from kvstore.services.topics import messages as topic_messages
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
@@ -128,8 +128,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "page of a journal | {} entries or {}": [task_rules.DROPPED_MAX, size(reads.PAGE_BYTES)],
     # Topics
     "a topic name | {} bytes": [topics.NAME_BYTES_MAX],
-    "a subscription's name | 1 to {} bytes": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
-    "key or range end | {} bytes": [subscriptions.KEY_BYTES_MAX],
+    "a subscription's name | 1 to {} bytes": [definitions.SUBSCRIPTION_NAME_BYTES_MAX],
+    "key or range end | {} bytes": [definitions.KEY_BYTES_MAX],
     "may still have {} queues and schedules, and each user {} workers, up to {}": [
         limits.QUEUES_ALL_MAX // limits.SHARE_PARTS,
         limits.WORKERS_MAX // limits.SHARE_PARTS,
@@ -166,14 +166,14 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],
     "{} bytes | `GroupPart.group`": [task_rules.NAME_BYTES_MAX],
     "{} bytes | `TaskSchedule.name`": [new_tasks.SCHEDULE_NAME_BYTES_MAX],
-    "{} bytes | `Subscription.name`": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
+    "{} bytes | `Subscription.name`": [definitions.SUBSCRIPTION_NAME_BYTES_MAX],
     "{} bytes | `TaskSchedule.time_zone`": [cron.TIME_ZONE_BYTES_MAX],
     "a prefix of up to {} bytes": [quota_commands.PREFIX_BYTES_MAX],
     "{} bytes | `Task.then`": [task_checks.ANY_ID_BYTES_MAX],
     "{} bytes | `Task.name`": [task_rules.FUNCTION_BYTES_MAX],
     "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
     "{} bytes | `PrefixAge.prefix`": [history_pruning.PREFIX_BYTES_MAX],
-    "{} bytes | `Subscription.key`": [subscriptions.KEY_BYTES_MAX],
+    "{} bytes | `Subscription.key`": [definitions.KEY_BYTES_MAX],
     "{} in each, and {} new tasks": [transactions.TASKS_MAX, write_requests.FOLLOW_UP_TASKS_MAX],
     "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
     "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],

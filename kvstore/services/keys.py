@@ -86,7 +86,7 @@ class KeysService:
 
     def _write(self, field_tag: bytes, calls: list[Call]) -> None:
         """Propose the calls, each wrapped in the KeysOp field with this tag. Read-only txns are served here."""
-        read_only_txns = self._writes.write(Op.KEYS, calls, field_tag)
+        read_only_txns = self._writes.propose_unless_read_only(Op.KEYS, calls, field_tag)
         for call, txn in read_only_txns:
             self._background.start(self._read(call, partial(_read_txn, txn)))
 

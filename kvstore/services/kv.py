@@ -82,10 +82,10 @@ class KvService:
         if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
             self._writes.propose(Op.PUT, calls)
         else:
-            self._writes.write(Op.PUT, calls)
+            self._writes.propose_unless_read_only(Op.PUT, calls)
 
     def delete_range(self, calls: list[Call]) -> None:
-        self._writes.write(Op.DELETE_RANGE, calls)
+        self._writes.propose_unless_read_only(Op.DELETE_RANGE, calls)
 
     def compact(self, calls: list[Call]) -> None:
         logical: list[Call] = []
@@ -121,7 +121,7 @@ class KvService:
         local: Reads = []
         linearizable: Reads = []
         # `write` proposes the txns that write, and returns those that only read.
-        for call, request in self._writes.write(Op.TXN, calls):
+        for call, request in self._writes.propose_unless_read_only(Op.TXN, calls):
             if is_serializable(request):
                 local.append((call, request))
             else:

@@ -3,6 +3,8 @@
 The errors and their order are etcd's (api/v3rpc/key.go: checkRangeRequest, checkPutRequest, checkTxnRequest,
 checkIntervals). The functions raise KvError.
 
+The checks of a txn also count the stored values that it reads, which saves a second pass over its operations.
+
 Apply does not limit the number of operations: --max-txn-ops is a setting of the member that the client is connected to,
 and apply must not depend on settings.
 """
@@ -16,12 +18,12 @@ from kvstore.common.task_rules import SIGNAL_NAME_BYTES_MAX
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysPutRequest
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     RangeRequest,
 )
+from kvstore.state.duplicate_keys import check_no_duplicate_keys
 
 LEASE_TTL_MAX: Final = 9_000_000_000  # seconds, as in etcd
 # Maximum number of operations per request, including nested ones. A large --max-txn-ops raises this limit.
@@ -37,7 +39,8 @@ BAD_SIGNAL: Final = KvError(
 )
 
 # A txn that reads this many values counts as costly, since each value may be as large as a whole request.
-_MANY_READS: Final = 8
+_COSTLY_READS: Final = 8
+_UNBOUNDED_READS: Final = _COSTLY_READS  # what a read of unknown size, such as a range, counts as
 _SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
@@ -47,9 +50,9 @@ def good_peer_urls(urls: Iterable[str], *, allow_unix: bool = False) -> list[str
     peer_urls = sorted([url.strip() for url in urls])
     if not 0 < len(peer_urls) <= PEER_URLS_MAX:
         raise errors.MEMBER_BAD_URLS.fresh()
-    problem = peer_url_problem if allow_unix else url_problem
+    find_problem = peer_url_problem if allow_unix else url_problem
     for url in peer_urls:
-        if len(url) > URL_LENGTH_MAX or problem(url) or url.endswith("/"):
+        if len(url) > URL_LENGTH_MAX or find_problem(url) or url.endswith("/"):
             raise errors.MEMBER_BAD_URLS.fresh()
     return peer_urls
 
@@ -82,23 +85,23 @@ def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
     """
     success: list[AnyOp] = list(request.success)
     failure: list[AnyOp] = list(request.failure)
-    # Most branches have only one operation, which cannot conflict with another one.
-    compound = [branch for branch in (success, failure) if _is_compound(branch)]
-    if compound and max_ops is not None:
-        check_all_ops([request], max_ops)
-    reads = _check_txn(request, success, failure, max_ops)
-    for branch in compound:
-        _check_branch(branch)
-    return reads >= _MANY_READS
+    branches_with_several_ops = [branch for branch in (success, failure) if _has_several_ops(branch)]
+    if branches_with_several_ops and max_ops is not None:
+        check_total_op_count([request], max_ops)
+    reads = _check_ops_and_count_reads(request, success, failure, max_ops)
+    for branch in branches_with_several_ops:
+        check_no_duplicate_keys(branch)
+    return reads >= _COSTLY_READS
 
 
-def _is_compound(branch: list[AnyOp]) -> bool:
+def _has_several_ops(branch: list[AnyOp]) -> bool:
+    """Whether the branch has several operations, or a nested txn that may have. Only then can writes conflict."""
     if len(branch) == 1:
         return branch[0].HasField("request_txn")
     return len(branch) > 1
 
 
-def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
+def check_total_op_count(txns: Sequence[AnyTxn], max_ops: int) -> None:
     """Limit the total number of compares and operations in a request, across all txns, levels and branches.
 
     `max_ops` applies only to each path through the nested txns. Without a total limit, just validating a deeply nested
@@ -116,24 +119,25 @@ def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
             unseen += [op.request_txn for op in branch if op.HasField("request_txn")]
 
 
-def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_ops: int | None) -> int:
+def _check_ops_and_count_reads(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_ops: int | None) -> int:
     """Check each operation by itself, at all levels, and count the reads as `check_op` does.
 
     The caller passes `success` and `failure`, since fetching them from the message again would be slow.
     """
     compares = request.compare
-    reads = len(compares)
+    compare_count = len(compares)
     max_nested_ops = None
     if max_ops is not None:
-        max_nested_ops = max_ops - max(reads, len(success), len(failure))  # `reads` is still the number of compares
+        max_nested_ops = max_ops - max(compare_count, len(success), len(failure))
         if max_nested_ops < 0:
             raise errors.TOO_MANY_OPS.fresh()
 
+    reads = compare_count
     for compare in compares:
         if not compare.key:
             raise errors.KEY_NOT_PROVIDED.fresh()
         if compare.range_end:
-            reads = _MANY_READS
+            reads = _UNBOUNDED_READS
     for op in success:
         reads += check_op(op, max_nested_ops)
     for op in failure:
@@ -142,7 +146,7 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
 
 
 def check_op(op: AnyOp, max_nested_ops: int | None) -> int:  # noqa: PLR0911
-    """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if that is unknown.
+    """Check one operation of a txn. Returns how many stored values it reads.
 
     max_nested_ops: how many operations a nested txn may have; None for no limit.
     """
@@ -152,25 +156,25 @@ def check_op(op: AnyOp, max_nested_ops: int | None) -> int:  # noqa: PLR0911
         if isinstance(put, KeysPutRequest) and put.ttl_ms:
             check_ttl(put.ttl_ms)
         keeps_value_or_lease = put.ignore_value or put.ignore_lease
-        if put.key and not keeps_value_or_lease:
-            return 1 if put.prev_kv else 0
-        check_put(put)
-        return _MANY_READS if put.ignore_value else 1
+        if keeps_value_or_lease or not put.key:  # no other put can be invalid, so the usual one saves this call
+            check_put(put)
+            return _UNBOUNDED_READS if put.ignore_value else 1
+        return 1 if put.prev_kv else 0
 
     if kind == "request_range":
         check_range(op.request_range)
-        return _MANY_READS if op.request_range.range_end else 1
+        return _UNBOUNDED_READS if op.request_range.range_end else 1
 
     if kind == "request_delete_range":
         delete = op.request_delete_range
         check_delete_range(delete)
         if not delete.prev_kv:
             return 0
-        return _MANY_READS if delete.range_end else 1
+        return _UNBOUNDED_READS if delete.range_end else 1
 
     if kind == "request_txn":
         nested = op.request_txn
-        return _check_txn(nested, list(nested.success), list(nested.failure), max_nested_ops)
+        return _check_ops_and_count_reads(nested, list(nested.success), list(nested.failure), max_nested_ops)
 
     if kind is not None and isinstance(op, KeysOp):
         _check_keys_op(op, kind)
@@ -188,14 +192,6 @@ def single_key(op: AnyOp) -> bytes:
     if not isinstance(op, KeysOp):
         return b""
     return op.request_increment.key or op.request_expire.key or op.request_time_to_live.key
-
-
-def written_key(op: AnyOp) -> bytes:
-    """Return the key that an operation puts or increments, or b"" for any other operation."""
-    key = op.request_put.key
-    if not key and isinstance(op, KeysOp):
-        return op.request_increment.key
-    return key
 
 
 def _check_keys_op(op: KeysOp, kind: str) -> None:
@@ -222,42 +218,3 @@ def _check_increment(request: IncrementRequest) -> None:
     has_both_bounds = request.HasField("minimum") and request.HasField("maximum")
     if has_both_bounds and request.minimum > request.maximum:
         raise BAD_BOUNDS.fresh()
-
-
-def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
-    """Check that no key is put twice, or both put and deleted. Returns the put keys and the deleted intervals.
-
-    The order is that of etcd's checkIntervals: first the deletes of this level, then the nested txns one by one, then
-    the puts of this level. So a nested put may be followed by a nested delete of the same key. The open range end "\\0"
-    is compared literally, which makes such a range empty here. So a txn may combine an open-ended delete with puts in
-    that range.
-    """
-    delete_requests = [op.request_delete_range for op in ops if op.HasField("request_delete_range")]
-    intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in delete_requests]
-    deletes: list[bytes] = []  # merged intervals as a flat list: low, high, low, high, ...
-    for low, high in sorted(intervals):
-        add_interval(deletes, low, high)
-
-    puts: set[bytes] = set()
-    for op in ops:
-        if not op.HasField("request_txn"):
-            continue
-        then_puts, then_deletes = _check_branch(list(op.request_txn.success))
-        else_puts, else_deletes = _check_branch(list(op.request_txn.failure))
-        # Only one of the two branches runs, so both may use the same keys.
-        for key in then_puts | else_puts:
-            if key in puts or covers(deletes, key):
-                raise errors.DUPLICATE_KEY.fresh()
-        puts |= then_puts | else_puts
-        nested_deletes = then_deletes + else_deletes
-        for at in range(0, len(nested_deletes), 2):
-            add_interval(deletes, nested_deletes[at], nested_deletes[at + 1])
-
-    for op in ops:
-        key = written_key(op)
-        if not key:
-            continue
-        if key in puts or covers(deletes, key):
-            raise errors.DUPLICATE_KEY.fresh()
-        puts.add(key)
-    return puts, deletes

@@ -19,19 +19,32 @@ log = structlog.get_logger(__name__)
 
 FORMAT: Final = 1
 
-# The tags of the fields of RequestBatch and Request, which are encoded by hand for speed.
-_FORMAT_TAG: Final = b"\x08"
-_TIME_TAG: Final = b"\x11"
-_REQUEST_TAG: Final = b"\x1a"
-_MEMBER_TAG: Final = b"\x09"
-_BOOT_TAG: Final = b"\x10"
-_SEQUENCE_TAG: Final = b"\x18"
-_USER_TAG: Final = b"\x22"
-_AUTH_REVISION_TAG: Final = b"\x28"
-_REQUEST_ID_TAG: Final = b"\x32"
-_IDEMPOTENCY_TAG: Final = b"\x3a"
+# The wire types of protobuf.
+_WIRE_VARINT: Final = 0
+_WIRE_FIXED64: Final = 1
+_WIRE_BYTES: Final = 2
 
-_FORMAT_HEAD: Final = _FORMAT_TAG + varint(FORMAT)
+
+def _field_start(number: int, wire_type: int) -> bytes:
+    """Return the bytes with which protobuf begins a field. The messages below are encoded by hand for speed."""
+    return varint(number << 3 | wire_type)
+
+
+# RequestBatch
+_FORMAT_FIELD: Final = _field_start(1, _WIRE_VARINT)
+_TIME_FIELD: Final = _field_start(2, _WIRE_FIXED64)
+_REQUEST_FIELD: Final = _field_start(3, _WIRE_BYTES)
+
+# Request
+_MEMBER_FIELD: Final = _field_start(1, _WIRE_FIXED64)
+_BOOT_FIELD: Final = _field_start(2, _WIRE_VARINT)
+_SEQUENCE_FIELD: Final = _field_start(3, _WIRE_VARINT)
+_USER_FIELD: Final = _field_start(4, _WIRE_BYTES)
+_AUTH_REVISION_FIELD: Final = _field_start(5, _WIRE_VARINT)
+_REQUEST_ID_FIELD: Final = _field_start(6, _WIRE_BYTES)
+_IDEMPOTENCY_FIELD: Final = _field_start(7, _WIRE_BYTES)
+
+_FORMAT_HEAD: Final = _FORMAT_FIELD + varint(FORMAT)
 _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
 
@@ -74,8 +87,7 @@ class Op(IntEnum):
     QUOTA = 56
 
 
-# A protobuf tag is the field number, followed by three bits for the wire type. Type 2 is length-delimited.
-_OP_TAGS: Final = {op: varint(op << 3 | 2) for op in Op}
+_OP_FIELDS: Final = {op: _field_start(op, _WIRE_BYTES) for op in Op}
 
 
 class CommandError(Exception):
@@ -101,8 +113,11 @@ class MalformedBatch(CommandError):
 
 
 def encode_head(member: int, boot: int) -> bytes:
-    """Encode the prefix that all of a member's requests share until its next restart."""
-    return b"".join((_MEMBER_TAG, _FIXED64.pack(member), _BOOT_TAG, varint(boot), _SEQUENCE_TAG))
+    """Encode the prefix that all of a member's requests share until its next restart.
+
+    The prefix ends within the field `sequence`, just before its value.
+    """
+    return b"".join((_MEMBER_FIELD, _FIXED64.pack(member), _BOOT_FIELD, varint(boot), _SEQUENCE_FIELD))
 
 
 def encode_request(
@@ -127,24 +142,26 @@ def encode_request(
 def encode_tail(
     head: bytes, op: Op, raw: bytes, sequence: int, user: str, auth_revision: int, request_id: str, tag: bytes = b""
 ) -> bytes:
-    """Encode a Request whose head comes from `encode_head`."""
+    """Append the remaining fields to a `head` from `encode_head`, and return the whole Request."""
     # A fast path for the usual requests. It gives the same bytes as the code below.
     if not (user or auth_revision or request_id):
         if tag:
             size = varint(len(tag))
-            return b"".join((head, varint(sequence), _IDEMPOTENCY_TAG, size, tag, _OP_TAGS[op], varint(len(raw)), raw))
-        return b"".join((head, varint(sequence), _OP_TAGS[op], varint(len(raw)), raw))
+            return b"".join(
+                (head, varint(sequence), _IDEMPOTENCY_FIELD, size, tag, _OP_FIELDS[op], varint(len(raw)), raw)
+            )
+        return b"".join((head, varint(sequence), _OP_FIELDS[op], varint(len(raw)), raw))
 
     parts = [head, varint(sequence)]
     if user:
-        parts.append(field(_USER_TAG, user.encode()))
+        parts.append(field(_USER_FIELD, user.encode()))
     if auth_revision:
-        parts += (_AUTH_REVISION_TAG, varint(auth_revision))
+        parts += (_AUTH_REVISION_FIELD, varint(auth_revision))
     if request_id:
-        parts.append(field(_REQUEST_ID_TAG, request_id.encode()))
+        parts.append(field(_REQUEST_ID_FIELD, request_id.encode()))
     if tag:
-        parts += (_IDEMPOTENCY_TAG, varint(len(tag)), tag)
-    parts += (_OP_TAGS[op], varint(len(raw)), raw)
+        parts += (_IDEMPOTENCY_FIELD, varint(len(tag)), tag)
+    parts += (_OP_FIELDS[op], varint(len(raw)), raw)
     return b"".join(parts)
 
 
@@ -152,22 +169,22 @@ def encode_batch(time_ns: int, requests: list[bytes]) -> bytes:
     """Encode the data of an entry. `time_ns` is 0 for a forwarded batch, which has no time yet."""
     parts = [_FORMAT_HEAD]
     if time_ns:
-        parts += (_TIME_TAG, _SFIXED64.pack(time_ns))
+        parts += (_TIME_FIELD, _SFIXED64.pack(time_ns))
     for request in requests:
-        parts += (_REQUEST_TAG, varint(len(request)), request)
+        parts += (_REQUEST_FIELD, varint(len(request)), request)
     return b"".join(parts)
 
 
 def decode_batch(data: bytes) -> RequestBatch:
     """Decode an entry's data. Raises UnknownFormat, UnknownRequest or MalformedBatch."""
-    batch = parse_batch(data)
+    batch = decode_batch_unchecked(data)
     for request in batch.requests:
         if request.WhichOneof("op") is None:
             raise UnknownRequest("a request of a type that this member does not know: upgrade this member")
     return batch
 
 
-def parse_batch(data: bytes) -> RequestBatch:
+def decode_batch_unchecked(data: bytes) -> RequestBatch:
     """Like `decode_batch`, but does not check the types of the requests, since apply does that anyway."""
     try:
         batch = RequestBatch.FromString(data)
@@ -186,7 +203,8 @@ def _readable_part(data: bytes) -> RequestBatch:
     try:
         encoded = EncodedBatch.FromString(data)
     except DecodeError as error:
-        if data.startswith(_FORMAT_TAG) and not data.startswith(_FORMAT_HEAD):
+        states_other_format = data.startswith(_FORMAT_FIELD) and not data.startswith(_FORMAT_HEAD)
+        if states_other_format:
             raise UnknownFormat("an entry of a newer format: upgrade this member") from error
         raise MalformedBatch(f"not a request batch: {len(data)} bytes") from error
     readable = [request for request in encoded.requests if is_readable(encode_batch(0, [request]))]

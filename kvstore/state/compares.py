@@ -25,16 +25,16 @@ _GREATER: Final = Compare.GREATER
 _LESS: Final = Compare.LESS
 
 
-async def choose_path(reader: Reader, request: AnyTxn, allowance: Allowance | None, budget: Budget) -> list[bool]:
+async def choose_path(reader: Reader, request: AnyTxn, read_limit: Allowance | None, time_budget: Budget) -> list[bool]:
     """Return whether the compares hold, for the txn and each nested txn that will run, depth first.
 
-    Raises KvError if the allowance is exceeded.
+    Raises KvError if `read_limit` is exceeded.
 
-    `allowance` limits the keys and bytes that are read, and `budget` the time between two pauses for the event loop.
+    `read_limit` counts keys and bytes. `time_budget` is the time between two pauses for the event loop.
     """
     succeeded = True
     for compare in request.compare:
-        if not await _holds(reader, compare, allowance, budget):
+        if not await _holds(reader, compare, read_limit, time_budget):
             succeeded = False
             break
 
@@ -42,49 +42,57 @@ async def choose_path(reader: Reader, request: AnyTxn, allowance: Allowance | No
     branch = request.success if succeeded else request.failure
     for op in branch:
         if op.HasField("request_txn"):
-            path += await choose_path(reader, op.request_txn, allowance, budget)
+            path += await choose_path(reader, op.request_txn, read_limit, time_budget)
     return path
 
 
-async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, budget: Budget) -> bool:
-    """Whether the comparison holds for every key of its range (etcd applyCompare)."""
-    await budget.pause_if_spent()
-    if not compare.range_end:
-        kv = reader.get_unexpired(compare.key)
-        if kv is None:
-            return holds_for_none(compare)
-        if allowance is not None:
-            # Count only bytes. The number of single-key compares is already limited by the size of a log entry.
-            allowance.charge(keys=0, size=len(kv))
-        return compares(compare, KeyValue.FromString(kv))
+async def _holds(reader: Reader, compare: Compare, read_limit: Allowance | None, time_budget: Budget) -> bool:
+    """Whether the comparison holds for its key, or for every key of its range (etcd applyCompare)."""
+    await time_budget.pause_if_spent()
+    if compare.range_end:
+        return await _holds_for_range(reader, compare, read_limit, time_budget)
 
+    encoded_kv = reader.get_unexpired(compare.key)
+    if encoded_kv is None:
+        return holds_for_missing_key(compare)
+    if read_limit is not None:
+        # Count only bytes. The number of single-key compares is already limited by the size of a log entry.
+        read_limit.charge(keys=0, size=len(encoded_kv))
+    return holds_for_key(compare, KeyValue.FromString(encoded_kv))
+
+
+async def _holds_for_range(reader: Reader, compare: Compare, read_limit: Allowance | None, time_budget: Budget) -> bool:
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
     has_keys = False
-    chunk_keys = 1
+    chunk_keys = 1  # start small, since the first key that fails ends the scan
     expired_until = reader.expired_until()  # 0 if no key has expired
     while not scan.done:
-        for row, kv in scan.rows(chunk_keys):
-            if allowance is not None:
+        for row, encoded_kv in scan.rows(chunk_keys):
+            if read_limit is not None:
                 # Charge each key separately. Chunk sizes may differ between members, but all members must reach the
                 # limit at the same key.
-                allowance.charge(keys=1, size=len(kv))
-            # Skip expired keys. A row's name is a one-byte prefix followed by the key.
-            if expired_until and reader.deadline_of(row[1:], kv) <= expired_until:
+                read_limit.charge(keys=1, size=len(encoded_kv))
+            if expired_until and _has_expired(reader, row, encoded_kv, expired_until):
                 continue
             has_keys = True
-            if not compares(compare, KeyValue.FromString(kv)):
+            if not holds_for_key(compare, KeyValue.FromString(encoded_kv)):
                 return False
-        chunk_keys = min(2 * chunk_keys, _CHUNK_KEYS_MAX)  # start small, since the first key that fails ends the scan
-        await budget.pause_if_spent()
-    return has_keys or holds_for_none(compare)
+        chunk_keys = min(2 * chunk_keys, _CHUNK_KEYS_MAX)
+        await time_budget.pause_if_spent()
+    return has_keys or holds_for_missing_key(compare)
 
 
-def holds_for_none(compare: Compare) -> bool:
+def _has_expired(reader: Reader, row: bytes, encoded_kv: bytes, now: int) -> bool:
+    key = row[1:]  # without the table's prefix
+    return reader.deadline_of(key, encoded_kv) <= now
+
+
+def holds_for_missing_key(compare: Compare) -> bool:
     # A missing key has revisions, version and lease 0. It has no value, so any value comparison fails.
-    return compare.target != _VALUE and compares(compare, _MISSING_KEY)
+    return compare.target != _VALUE and holds_for_key(compare, _MISSING_KEY)
 
 
-def compares(compare: Compare, kv: KeyValue) -> bool:
+def holds_for_key(compare: Compare, kv: KeyValue) -> bool:
     """Compare one key. An operand that is not given counts as 0 or empty."""
     target = compare.target
     order = 0

@@ -1,11 +1,11 @@
 """Reads and renews TTLs, and deletes the keys that have expired.
 
 A key's TTL is stored in a row of its own, with the deadline and the revision of the key that it was set for. If the key
-is overwritten or deleted, the TTL is *cancelled*: its row may remain, but `deadline_in` returns NEVER for it.
+is overwritten or deleted, the TTL is *cancelled*: its row may remain, but has no effect.
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import Reader
@@ -33,19 +33,25 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     if kv is None:
         return _MISSING
 
-    revision = KeyValue.FromString(kv).mod_revision
+    mod_revision = KeyValue.FromString(kv).mod_revision
     ttl_ms = 0 if request.persist else request.ttl_ms
     changes_ttl = ttl_ms != 0 or group.deadline_of(key, kv) != NEVER
     if changes_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS:
-        # No revision shows this change, so a separate record says who made it.
-        change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
-        group.ttl_records.add_change(key, revision, change, marks_gap=group.feature_level >= schema.LEVEL_TASK_INDEX)
+        _record_ttl_change(group, key, mod_revision, ttl_ms)
 
     if request.persist:
         group.ttls.remove(key, group.ttls.get(key))
     else:
-        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, revision)
+        group.ttls.set(key, group.entry_time + request.ttl_ms * MILLISECOND, mod_revision)
     return _EXISTS
+
+
+def _record_ttl_change(group: WriteGroup, key: bytes, mod_revision: int, ttl_ms: int) -> None:
+    """Record who has changed a TTL, since no revision shows that."""
+    change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
+    # A full record drops an old change. Only the newer feature levels mark the gap that this leaves.
+    marks_gap = group.feature_level >= schema.LEVEL_TASK_INDEX
+    group.ttl_records.add_change(key, mod_revision, change, marks_gap=marks_gap)
 
 
 def time_to_live(reader: Reader, key: bytes) -> bytes:
@@ -68,38 +74,54 @@ async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> byte
         for row, encoded_ttl in rows:
             key = row[1:]  # without the table's prefix
             kv = reader.get_latest(key)
-            if kv is not None and deadline_in(encoded_ttl, kv) != NEVER:
+            if kv is not None and not _is_cancelled(encoded_ttl, kv):
                 return key
             await budget.pause_if_spent()
     return b""
 
 
+def _is_cancelled(encoded_ttl: bytes | None, kv: bytes) -> bool:
+    return deadline_in(encoded_ttl, kv) == NEVER
+
+
+class _Work(NamedTuple):
+    """How much of an expiry request's limits has been used."""
+
+    keys: int
+    bytes_read: int
+
+
 def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
-    """Delete expired keys, earliest deadline first, and remove the rows of cancelled TTLs."""
-    limit = min(request.limit, EXPIRED_KEYS_MAX)
-    bytes_left = EXPIRED_BYTES_MAX
-    due_rows = group.ttls.due(group.entry_time, limit)
-    keys = deadline_keys(due_rows)
-    group.read_ahead(keys)
+    """Delete expired keys. With what is left of the limits, remove the rows of the request's cancelled TTLs."""
+    keys_max = min(request.limit, EXPIRED_KEYS_MAX)
+    done = _delete_due_keys(group, keys_max)
+    _remove_cancelled(group, request.cancelled[: keys_max - done.keys], EXPIRED_BYTES_MAX - done.bytes_read)
+
+
+def _delete_due_keys(group: WriteGroup, keys_max: int) -> _Work:
+    """Remove the TTLs whose deadline has passed, earliest first, and delete their keys unless the TTL is cancelled."""
+    due_rows = group.ttls.due(group.entry_time, keys_max)
+    due_keys = deadline_keys(due_rows)
+    group.read_ahead(due_keys)
 
     expired_keys: list[bytes] = []
     expired_kvs: list[bytes] = []
-    handled = 0
-    for encoded_ttl in group.ttls.get_many(keys):
-        if bytes_left <= 0:
+    keys_read = 0
+    bytes_read = 0
+    for key, encoded_ttl in zip(due_keys, group.ttls.get_many(due_keys), strict=True):
+        if bytes_read >= EXPIRED_BYTES_MAX:
             break
-        key = keys[handled]
         kv = group.get_latest(key)
-        if kv is not None and deadline_in(encoded_ttl, kv) != NEVER:
+        if kv is not None and not _is_cancelled(encoded_ttl, kv):
             expired_keys.append(key)
             expired_kvs.append(kv)
-        handled += 1
-        bytes_left -= len(kv or key)  # a missing key costs only its name
+        keys_read += 1
+        bytes_read += len(kv or key)  # a missing key costs only its name
 
     group.delete_many(expired_keys, expired_kvs)
     group.deletes += len(expired_keys)
-    group.ttls.remove_due(due_rows[:handled], keys[:handled])
-    _remove_cancelled(group, request.cancelled[: limit - handled], bytes_left)
+    group.ttls.remove_due(due_rows[:keys_read], due_keys[:keys_read])
+    return _Work(keys_read, bytes_read)
 
 
 def _remove_cancelled(group: WriteGroup, keys: Sequence[bytes], bytes_left: int) -> None:
@@ -109,6 +131,6 @@ def _remove_cancelled(group: WriteGroup, keys: Sequence[bytes], bytes_left: int)
             break
         kv = group.get_latest(key)
         encoded_ttl = group.ttls.get(key)
-        if kv is None or deadline_in(encoded_ttl, kv) == NEVER:
+        if kv is None or _is_cancelled(encoded_ttl, kv):
             group.ttls.remove(key, encoded_ttl)
         bytes_left -= len(kv or key)  # a missing key costs only its name

@@ -6,8 +6,14 @@ deletes them in the background (mvcc/history/pruning.py). Likewise, applying an 
 member then removes the values (mvcc/history/erasing.py).
 
 A *horizon* gives, for each range of keys and for each topic with limits, the first revision that is still kept.
-`a.raised(b)` takes the higher revision of both horizons for every key, and `capped` sets an upper bound.
+`a.raised(b)` takes the higher revision of both horizons for every key. The state has two horizons:
+
+    horizon   where the history begins for readers
+    pruned    how far its rows may be deleted: `horizon`, advanced past the messages that topic limits have dropped
+              (`prune_dropped` in the command)
 """
+
+from typing import Final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
@@ -16,6 +22,8 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.state.txn import AppliedResult
+
+_LEVEL_TOPIC_LIMITS: Final = schema.LEVEL_TRANSACTIONS
 
 
 def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") -> AppliedResult:
@@ -28,34 +36,44 @@ def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") ->
     elif command.HasField("unread_bytes"):
         state.unread_bytes = command.unread_bytes
     else:
-        _raise_horizon(group, state, command)
+        horizon = _raise_horizon(state, _proposed_horizon(group, command))
+        if group.feature_level >= _LEVEL_TOPIC_LIMITS:
+            dropped = Horizon.decode(command.prune_dropped)
+            _raise_pruned(state, horizon, dropped, group.compact_revision)
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
 
 
-def _raise_horizon(group: WriteGroup, state: HistoryState, command: HistoryCommand) -> None:
-    """Hide the changes that the leader proposes to prune."""
-    has_topic_limits = group.feature_level >= schema.LEVEL_TRANSACTIONS
-    # Never prune revisions that clients can still read, whatever the leader proposed.
-    proposed = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)
-    if has_topic_limits:
-        starts = {topic.prefix: min(topic.revision, group.current_revision) for topic in command.forget_by_key.topics}
-        proposed = proposed.raised(Horizon(topics=starts))
+def _proposed_horizon(group: WriteGroup, command: HistoryCommand) -> Horizon:
+    """Return the horizon that the leader proposes, lowered to what is safe."""
+    proposed = Horizon.decode(command.forget_by_key, min_revision=command.forget)
+    # Clients can still read the revisions since the last compaction, so no range of keys may lose those.
+    key_ranges = proposed.capped(group.compact_revision)  # this leaves out the topics
+    if group.feature_level < _LEVEL_TOPIC_LIMITS:
+        return key_ranges
 
-    horizon = Horizon.decode(state.horizon, state.first_revision).raised(proposed)
+    # A topic's start only hides messages and deletes no rows, so it need not wait for a compaction.
+    starts = {topic.prefix: min(topic.revision, group.current_revision) for topic in command.forget_by_key.topics}
+    return key_ranges.raised(Horizon(topics=starts))
+
+
+def _raise_horizon(state: HistoryState, proposed: Horizon) -> Horizon:
+    """Raise the stored horizon to the proposed one, and return the result."""
+    horizon = Horizon.decode(state.horizon, min_revision=state.first_revision).raised(proposed)
     state.first_revision = min(horizon.revisions)
     state.ClearField("horizon")
     # A horizon that is the same for all keys is stored as `first_revision` alone.
     if len(horizon.keys) > 1 or horizon.topics:
         state.horizon.CopyFrom(horizon.encode())
+    return horizon
 
-    if has_topic_limits:
-        dropped = Horizon.decode(command.prune_dropped)
-        pruned = Horizon.decode(state.pruned).raised(dropped).raised(horizon)
-        state.ClearField("pruned")
-        # Likewise, `pruned` is stored only if it differs from the horizon.
-        if pruned != horizon:
-            state.pruned.CopyFrom(pruned.capped(group.compact_revision).encode())
+
+def _raise_pruned(state: HistoryState, horizon: Horizon, dropped: Horizon, compact_revision: int) -> None:
+    """Raise `state.pruned`, which is stored only if it differs from the horizon."""
+    pruned = Horizon.decode(state.pruned).raised(dropped).raised(horizon)
+    state.ClearField("pruned")
+    if pruned != horizon:
+        state.pruned.CopyFrom(pruned.capped(compact_revision).encode())
 
 
 def _record_erasure(group: WriteGroup, erasure: Erasure, user: str) -> AppliedResult:

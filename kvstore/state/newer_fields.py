@@ -5,7 +5,7 @@ same. Ignoring the field after parsing is not enough: if it is malformed, or ano
 whole request is parsed.
 """
 
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
@@ -15,35 +15,67 @@ from kvstore.pb.command_pb2 import EncodedFields
 from kvstore.state.command import Op
 from raft.varint import varint, varint_at
 
-# The string, list and message fields that each level added, as paths of field numbers from a Request. Numeric and
-# boolean fields need no stripping, because they cannot be malformed; apply just ignores them.
-# The paths form a tree: {1: {15: None}} means "within field 1, strip field 15".
-_KEYS_OP: Final[dict[int, Any]] = {8: None}  # request_signal
-_KEYS_TXN: Final = {2: _KEYS_OP, 3: _KEYS_OP}  # success, failure
-_KEYS_OP[4] = _KEYS_TXN  # request_txn; this makes the tree cyclic, since txns nest
-_COMPLETE: Final = {8: None, 15: _KEYS_TXN}  # checkpoint, keys_txn
-_PATHS: Final[dict[int, dict[int, Any]]] = {
+# A tree of field numbers. For example, {_SUBMIT: {_KEYS_TXN: _STRIP}} means "within `submit`, strip `keys_txn`".
+Paths: TypeAlias = dict[int, Any]
+_STRIP: Final = "strip"
+
+# Field numbers. Those of Request are the values of Op.
+_REQUESTS: Final = 3  # of RequestBatch
+# Of TaskCommand:
+_SUBMIT: Final = 1
+_WORK: Final = 2
+_COMPLETE: Final = 3
+_FAIL: Final = 4
+_SET_SCHEDULE: Final = 9
+_DELETE_SCHEDULE: Final = 10
+# Of the requests in a TaskCommand:
+_OWNER: Final = 2
+_CHECKPOINT: Final = 8
+_SUSPENSION: Final = 8
+_STALLED: Final = 11
+_KEYS_TXN: Final = 15
+# Of KeysOp and its txn:
+_REQUEST_TXN: Final = 4
+_REQUEST_SIGNAL: Final = 8
+_SUCCESS: Final = 2
+_FAILURE: Final = 3
+# Of acknowledgements and quota commands:
+_ATTEMPTS: Final = 1
+_SET_QUOTA: Final = 1
+_TOPIC: Final = 3
+
+_SIGNALS_IN_OP: Final[Paths] = {_REQUEST_SIGNAL: _STRIP}
+_SIGNALS_IN_TXN: Final[Paths] = {_SUCCESS: _SIGNALS_IN_OP, _FAILURE: _SIGNALS_IN_OP}
+_SIGNALS_IN_OP[_REQUEST_TXN] = _SIGNALS_IN_TXN  # this makes the tree cyclic, since txns nest
+
+# The string, list and message fields that each level added to a Request. Numeric and boolean fields need no stripping,
+# because they cannot be malformed; apply just ignores them.
+_PATHS: Final[dict[int, Paths]] = {
     levels.TRANSACTIONS: {
         Op.TASK: {
-            1: {15: None},  # submit.keys_txn
-            2: {11: None},  # work.stalled
-            3: {15: None},  # complete.keys_txn
-            9: {2: None},  # set_schedule.owner
-            10: {2: None},  # delete_schedule.owner
+            _SUBMIT: {_KEYS_TXN: _STRIP},
+            _WORK: {_STALLED: _STRIP},
+            _COMPLETE: {_KEYS_TXN: _STRIP},
+            _SET_SCHEDULE: {_OWNER: _STRIP},
+            _DELETE_SCHEDULE: {_OWNER: _STRIP},
         },
-        Op.ACK: {1: {15: None}},  # attempts.keys_txn
-        Op.QUOTA: {1: {3: None}},  # set.topic
+        Op.ACK: {_ATTEMPTS: {_KEYS_TXN: _STRIP}},
+        Op.QUOTA: {_SET_QUOTA: {_TOPIC: _STRIP}},
     },
     levels.WORKFLOWS: {
-        Op.TASK: {1: {15: _KEYS_TXN}, 3: _COMPLETE, 4: {8: None}},  # submit.keys_txn, complete, fail.suspension
-        Op.ACK: {1: _COMPLETE},
-        Op.KEYS: _KEYS_OP,
+        Op.TASK: {
+            _SUBMIT: {_KEYS_TXN: _SIGNALS_IN_TXN},
+            _COMPLETE: {_CHECKPOINT: _STRIP, _KEYS_TXN: _SIGNALS_IN_TXN},
+            _FAIL: {_SUSPENSION: _STRIP},
+        },
+        Op.ACK: {_ATTEMPTS: {_CHECKPOINT: _STRIP, _KEYS_TXN: _SIGNALS_IN_TXN}},
+        Op.KEYS: _SIGNALS_IN_OP,
     },
 }
 ALL_FIELDS_LEVEL: Final = max(_PATHS)  # from this level on, no field is stripped
 
-_REQUESTS: Final = 3  # the field number of RequestBatch.requests
-# The wire types of protobuf.
+# In protobuf, a field begins with the tag `number * _WIRE_TYPES + wire_type`.
+_WIRE_TYPES: Final = 8
 _VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
 _FIXED_BYTES: Final = {1: 8, 5: 4}  # the sizes of the other wire types
@@ -56,13 +88,13 @@ def without_newer_fields(batch: bytes, level: int) -> bytes:
         if level >= added_in:
             continue
         # Searching for the requests' tags is much cheaper than walking through the batch.
-        tags = [varint(op << 3 | _LENGTH_DELIMITED) for op in paths]
+        tags = [varint(op * _WIRE_TYPES + _LENGTH_DELIMITED) for op in paths]
         if any(tag in batch for tag in tags):
             batch = _strip(batch, {_REQUESTS: paths}, _DEPTH_MAX)
     return batch
 
 
-def _strip(raw: bytes, paths: dict[int, Any], depth_left: int) -> bytes:
+def _strip(raw: bytes, paths: Paths, depth_left: int) -> bytes:
     """Remove fields from an encoded message. The order is preserved, because the last field of a oneof wins."""
     try:
         EncodedFields.FromString(raw)  # only checks that the loop below can walk the fields
@@ -73,12 +105,14 @@ def _strip(raw: bytes, paths: dict[int, Any], depth_left: int) -> bytes:
     start = 0
     while start < len(raw):
         tag, after_tag = varint_at(raw, start)
-        number, wire_type = divmod(tag, 8)
+        number, wire_type = divmod(tag, _WIRE_TYPES)
         value_start, end = _value_bounds(raw, after_tag, wire_type)
         is_on_path = wire_type == _LENGTH_DELIMITED and number in paths
         if not is_on_path or depth_left == 0:
             parts.append(raw[start:end])
-        elif paths[number] is not None:  # None ends a path: that field is left out
+        elif paths[number] is _STRIP:
+            pass  # leave the field out
+        else:
             stripped = _strip(raw[value_start:end], paths[number], depth_left - 1)
             parts.append(field(varint(tag), stripped))
         start = end

@@ -8,13 +8,15 @@ from kvstore.common.transactions import AnyTxn, has_signals, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state import auth, history_retention
-from kvstore.state.cluster import alarms, features, members, versions
+from kvstore.state import history_retention
+from kvstore.state.auth_commands import AUTH_OPS, apply_auth
+from kvstore.state.cluster import alarms, features, member_changes, versions
 from kvstore.state.command import UnknownRequest
 from kvstore.state.expiry import delete_expired
 from kvstore.state.leases import apply_checkpoint, apply_grant
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.quota_commands import apply_quota
+from kvstore.state.task_routing import apply_task_request
 from kvstore.state.tasks.commands.txns import run_signals
 from kvstore.state.txn import AppliedResult, single, txn
 
@@ -37,7 +39,7 @@ async def apply_operation(  # noqa: PLR0911
     op = request.WhichOneof("op")
     try:
         if op in ("task", "ack", "time"):
-            return await tasks.apply(group, request, responds)
+            return await apply_task_request(tasks, group, request, responds)
         if txn_request is not None:
             is_txn = op == "txn" or request.keys.HasField("request_txn")
             if not is_txn:
@@ -83,7 +85,7 @@ _SHORT_OPS: Final[dict[str, Callable[[WriteGroup, Request, int], Result]]] = {
     "cluster_version": lambda group, request, _: versions.apply_cluster_version(group, request.cluster_version),
     "feature_level": lambda group, request, _: features.apply_feature_level(group, request.feature_level),
     "history": lambda group, request, _: history_retention.apply_history(group, request.history, request.user),
-    "member_publish": lambda group, request, _: members.apply_publish(group, request.member_publish),
-    "member_update": lambda group, request, _: members.apply_update(group, request.member_update),
-    **{op: lambda group, request, _: auth.apply_auth(group, request) for op in auth.AUTH_OPS},
+    "member_publish": lambda group, request, _: member_changes.apply_publish(group, request.member_publish),
+    "member_update": lambda group, request, _: member_changes.apply_update(group, request.member_update),
+    **{op: lambda group, request, _: apply_auth(group, request) for op in AUTH_OPS},
 }

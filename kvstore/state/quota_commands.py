@@ -40,10 +40,10 @@ NO_SUBJECT: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: a quota needs a pre
 PREFIX_TOO_LONG: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: the prefix of a quota may have at most {PREFIX_BYTES_MAX} bytes"
 )
-TASKS_ARE_NO_KEYS: Final = KvError(
+KEY_LIMIT_ON_QUEUES: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: max_keys does not count tasks; limit the backlog of a queue with max_bytes"
 )
-NO_QUEUES: Final = KvError(
+FINISHED_LIMIT_NEEDS_QUEUES: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: a limit for finished tasks needs a prefix that begins with {QUEUE_KEYS.decode()}"
 )
 TOO_MANY_QUOTAS: Final = KvError(
@@ -52,39 +52,45 @@ TOO_MANY_QUOTAS: Final = KvError(
 TOO_MANY_TOPICS: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: at most {TOPICS_MAX} topics may have limits")
 BAD_TOPIC: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: limits need the name of one topic, without wildcards")
 AGE_TOO_HIGH: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the maximum age of a topic may be at most 100 years")
-NO_LEVEL: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}")
+FEATURE_LEVEL_TOO_LOW: Final = KvError(
+    Code.FAILED_PRECONDITION, f"kvstore: quotas need feature level {schema.LEVEL_WRITES}"
+)
 
+_LEVEL_TOPIC_LIMITS: Final = schema.LEVEL_TRANSACTIONS
+_LEVEL_BACKLOGS: Final = schema.LEVEL_TRANSACTIONS  # from this feature level on, quotas count tasks and unread messages
 _CHUNK: Final = 16  # keys per read; few, since values may be large
 
 
 async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult:
     """Apply a quota command. The result's body is the response without its header. A refusal changes nothing."""
     if group.feature_level < schema.LEVEL_WRITES:
-        raise NO_LEVEL.fresh()
+        raise FEATURE_LEVEL_TOO_LOW.fresh()
+    body = await _apply_command(group, group.open_quotas(), command)
+    return AppliedResult(group.current_revision, body)
 
-    quotas = group.open_quotas()
-    has_topic_limits = group.feature_level >= schema.LEVEL_TRANSACTIONS
-    body = b""
+
+async def _apply_command(group: WriteGroup, quotas: QuotaChanges, command: QuotaCommand) -> bytes:
     if command.set.HasField("prefix"):
         prefix_quota = await _set_prefix(group, quotas, command.set.prefix)
-        body = SetQuotaResponse(prefix=prefix_quota).SerializeToString()
-    elif command.set.HasField("user"):
+        return SetQuotaResponse(prefix=prefix_quota).SerializeToString()
+    if command.set.HasField("user"):
         user_quota = _set_user(group, quotas, command.set.user)
-        body = SetQuotaResponse(user=user_quota).SerializeToString()
-    elif command.set.HasField("topic") and has_topic_limits:
+        return SetQuotaResponse(user=user_quota).SerializeToString()
+    if command.set.HasField("topic") and group.feature_level >= _LEVEL_TOPIC_LIMITS:
         limits = _set_topic(group, command.set.topic)
-        body = SetQuotaResponse(topic=limits).SerializeToString()
-    elif command.backlogs and has_topic_limits:
+        return SetQuotaResponse(topic=limits).SerializeToString()
+    if command.backlogs and group.feature_level >= _LEVEL_BACKLOGS:
         _store_backlogs(quotas, command)
-    elif command.remove.WhichOneof("subject"):
+        return b""
+    if command.remove.WhichOneof("subject"):
         is_removed = _remove(quotas, command.remove)
-        body = RemoveQuotaResponse(removed=is_removed).SerializeToString()
-    elif not command.HasField("count"):
-        raise NO_SUBJECT.fresh()
-    elif command.count in quotas.prefixes:
-        # `count` names the prefix whose next keys are to be counted. Its quota may have been removed meanwhile.
-        await _count_more(group, quotas.edit(command.count))
-    return AppliedResult(group.current_revision, body)
+        return RemoveQuotaResponse(removed=is_removed).SerializeToString()
+    if command.HasField("count"):
+        prefix = command.count
+        if prefix in quotas.prefixes:  # its quota may have been removed meanwhile
+            await _count_more(group, quotas.edit(prefix))
+        return b""
+    raise NO_SUBJECT.fresh()
 
 
 def _store_backlogs(quotas: QuotaChanges, command: QuotaCommand) -> None:
@@ -96,16 +102,18 @@ def _store_backlogs(quotas: QuotaChanges, command: QuotaCommand) -> None:
             quota.finished_bytes = measured.finished_bytes  # 0 below LEVEL_FINISHED_LIMIT
 
 
-async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, requested: PrefixQuota) -> PrefixQuota:
+def _check_prefix_quota(requested: PrefixQuota, level: int) -> None:
     if len(requested.prefix) > PREFIX_BYTES_MAX:
         raise PREFIX_TOO_LONG.fresh()
-    sets_finished = requested.HasField("max_finished_bytes") and group.feature_level >= schema.LEVEL_FINISHED_LIMIT
-    if requested.prefix.startswith(QUEUE_KEYS):
-        if requested.max_keys and group.feature_level >= schema.LEVEL_TRANSACTIONS:
-            raise TASKS_ARE_NO_KEYS.fresh()
-    elif sets_finished and requested.max_finished_bytes:
-        raise NO_QUEUES.fresh()
+    is_queue_prefix = requested.prefix.startswith(QUEUE_KEYS)
+    if level >= _LEVEL_BACKLOGS and requested.max_keys and is_queue_prefix:
+        raise KEY_LIMIT_ON_QUEUES.fresh()
+    if level >= schema.LEVEL_FINISHED_LIMIT and requested.max_finished_bytes and not is_queue_prefix:
+        raise FINISHED_LIMIT_NEEDS_QUEUES.fresh()
 
+
+async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, requested: PrefixQuota) -> PrefixQuota:
+    _check_prefix_quota(requested, group.feature_level)
     if requested.prefix not in quotas.prefixes:
         if len(quotas.prefixes) >= QUOTAS_MAX:
             raise TOO_MANY_QUOTAS.fresh()
@@ -116,7 +124,7 @@ async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, requested: Prefix
         quota.max_bytes = requested.max_bytes
     if requested.HasField("max_keys"):
         quota.max_keys = requested.max_keys
-    if sets_finished:
+    if requested.HasField("max_finished_bytes") and group.feature_level >= schema.LEVEL_FINISHED_LIMIT:
         quota.max_finished_bytes = requested.max_finished_bytes
     await _count_more(group, quota)
     return quota

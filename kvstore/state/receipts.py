@@ -3,11 +3,13 @@
 The member that receives such a request adds an idempotency tag. Apply stores a receipt under the tag's key and user:
 
     tag        DIGEST GENERATION KEY        the digest is that of the client's request
-    receipt    DIGEST KIND REVISION REST    stored under the row name GENERATION KEY [0x00 USER]
+    user tag   TAG [0x00 USER]              so that the keys of different users never clash
+    name       GENERATION KEY [0x00 USER]   the name of the receipt's row
+    receipt    DIGEST KIND REVISION REST
 
     KIND            REST
-    _INLINE         the response
-    _APART          whether the txn's compares held; the response has a row of its own, if it was kept
+    INLINE          the response
+    SEPARATE        whether the txn's compares held; the response has a row of its own, if it was kept
     a status code   the message of the error that refused the request
 
 Log time is divided into generations of RETENTION_MS, and only the current one and its two neighbours are kept. A key
@@ -35,13 +37,18 @@ RESPONSES_BYTES_MAX: Final = 128 << 20  # maximum total size of separately store
 # One response may take 1/RESPONSE_PARTS of the remaining space, so that large responses leave room for small ones.
 RESPONSE_PARTS: Final = 64
 
-_KEY_AT: Final = DIGEST_BYTES + GENERATION_BYTES
+# Where the parts of a tag begin.
+GENERATION_AT: Final = DIGEST_BYTES
+_KEY_AT: Final = GENERATION_AT + GENERATION_BYTES
+
 _GENERATION_NS: Final = RETENTION_MS * 1_000_000
-_RECEIPT: Final = Struct(f">{DIGEST_BYTES}sBQ")  # the fixed-size head of a receipt
-_INLINE: Final = 0
-_APART: Final = 255
+# DIGEST KIND REVISION. `pack` accepts a whole tag for the digest, since it keeps only the first DIGEST_BYTES.
+RECEIPT_HEAD: Final = Struct(f">{DIGEST_BYTES}sBQ")
+# The two KINDs of an applied request. No error has either as its status code.
+INLINE: Final = 0
+SEPARATE: Final = 255
 _NOT_KEPT: Final = KvError(Code.RESOURCE_EXHAUSTED, "kvstore: it was too large to keep for a repeat, or was erased")
-# What an error says about the compares, by the REST of an _APART receipt. REST is empty if there was no txn.
+# What an error says about the compares, by the REST of a SEPARATE receipt. REST is empty if there was no txn.
 _COMPARES_TEXT: Final = {b"": "", b"\0": " (its compares failed)", b"\1": " (its compares succeeded)"}
 # Refusals with these codes get no receipt, because the same request may succeed later.
 _TRANSIENT_CODES: Final = frozenset(
@@ -53,7 +60,7 @@ def generation_of(time_ms: int) -> bytes:
     return (time_ms // RETENTION_MS).to_bytes(GENERATION_BYTES, "big")
 
 
-def _user_suffix(user: str) -> bytes:
+def user_suffix(user: str) -> bytes:
     return b"\0" + user.encode()  # unambiguous, since an idempotency key has no zero bytes
 
 
@@ -61,8 +68,8 @@ def _user_suffix(user: str) -> bytes:
 class Receipts:
     def __init__(self, store: MvccStore) -> None:
         self.rows = ReceiptRows(store)
-        self._number = -1  # the number of the current generation, which is a period of RETENTION_MS
-        self._kept: list[bytes] = []  # the ids of the previous, current and next generation
+        self._generation_number = -1  # the number of the current generation, which is a period of RETENTION_MS
+        self.live_generations: list[bytes] = []  # the ids of the previous, current and next generation
         # Counts since this process started, for /metrics.
         self.repeats = 0
         self.reused = 0
@@ -71,31 +78,30 @@ class Receipts:
     def begin_entry(self, time_ns: int) -> None:
         """Delete the receipts of generations that are too old at this log time."""
         number = time_ns // _GENERATION_NS
-        if number != self._number:
-            self._number = number
-            self._kept = [generation_of(max(0, number + step) * RETENTION_MS) for step in (-1, 0, 1)]
-            self.rows.keep_only(self._kept)
+        if number != self._generation_number:
+            self._generation_number = number
+            self.live_generations = [generation_of(max(0, number + step) * RETENTION_MS) for step in (-1, 0, 1)]
+            self.rows.keep_only(self.live_generations)
 
-    def _names(self, tag: bytes, user: str) -> list[bytes]:
+    def possible_names(self, tag: bytes, user: str = "") -> list[bytes]:
         """Return the row names under which the tag's receipt may be stored. A new receipt gets the first name.
 
         The list is empty if the timestamp in the idempotency key is too old or too far in the future.
         """
-        generation = tag[DIGEST_BYTES:_KEY_AT]
-        if user:
-            tag += _user_suffix(user)
+        generation = tag[GENERATION_AT:_KEY_AT]
+        user_tag = tag + user_suffix(user) if user else tag
         if generation != OPAQUE:
-            return [tag[DIGEST_BYTES:]] if generation in self._kept else []
+            return [user_tag[GENERATION_AT:]] if generation in self.live_generations else []
 
-        previous, current, _ = self._kept
-        key = tag[_KEY_AT:]
+        previous, current, _ = self.live_generations
+        key = user_tag[_KEY_AT:]
         if self.rows.has_generation(previous):
             return [current + key, previous + key]
         return [current + key]
 
     def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
         """Look up an idempotency tag. Return None if its key is new, and otherwise the stored result or an error."""
-        names = self._names(tag, user)
+        names = self.possible_names(tag, user)
         if not names:
             self.out_of_time += 1
             return KEY_OUT_OF_TIME
@@ -103,7 +109,8 @@ class Receipts:
             receipt = self.rows.receipt(name)
             if receipt is None:
                 continue
-            if receipt[:DIGEST_BYTES] != tag[:DIGEST_BYTES]:
+            is_same_request = receipt[:DIGEST_BYTES] == tag[:DIGEST_BYTES]
+            if not is_same_request:
                 self.reused += 1
                 return KEY_REUSED
             self.repeats += 1
@@ -112,32 +119,34 @@ class Receipts:
 
     def has_receipt(self, tag: bytes, user: str) -> bool:
         """Whether apply would take a request with this tag for a repeat."""
-        if not self._kept:
+        if not self.live_generations:
             return False  # no entry has been applied since the start
-        return any(map(self.rows.is_stored, self._names(tag, user)))
+        return any(map(self.rows.is_stored, self.possible_names(tag, user)))
 
     def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
-        _, kind, revision = _RECEIPT.unpack_from(receipt)
-        rest = receipt[_RECEIPT.size :]
-        if kind == _INLINE:
+        _, kind, revision = RECEIPT_HEAD.unpack_from(receipt)
+        rest = receipt[RECEIPT_HEAD.size :]
+        if kind == INLINE:
             return AppliedResult(revision, rest)
-        if kind != _APART:
-            return KvError(Code(kind), rest.decode())
-        response = self.rows.response(name)
-        if response is None:
-            return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES_TEXT[rest])
-        return AppliedResult(revision, response)
+        if kind == SEPARATE:
+            response = self.rows.response(name)
+            if response is None:
+                return errors.applied_without_response(revision, _NOT_KEPT, _COMPARES_TEXT[rest])
+            return AppliedResult(revision, response)
+        return KvError(Code(kind), rest.decode())
 
     def response_bytes_max(self, tag: bytes) -> int:
         """Return the size of the largest response that would be kept for this tag."""
-        name = self._names(tag, user="")[0]
-        used = self.rows.response_bytes(name[:GENERATION_BYTES])
+        name = self.possible_names(tag)[0]
+        generation = name[:GENERATION_BYTES]
+        used = self.rows.response_bytes(generation)
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
         """Store a refusal, so that a duplicate still in flight cannot succeed after the caller has seen the error."""
         if error.code not in _TRANSIENT_CODES and error != errors.AUTH_OLD_REVISION:
-            self._put(self._names(tag, user)[0], tag, int(error.code), revision=0, rest=error.message.encode())
+            name = self.possible_names(tag, user)[0]
+            self._put(name, tag, int(error.code), revision=0, rest=error.message.encode())
 
     def remember(
         self, tag: bytes, user: str, revision: int, body: bytes | None, has_values: bool, succeeded: bool | None
@@ -147,52 +156,15 @@ class Receipts:
         A response with values gets a row of its own, so that an erasure can remove it and leave the receipt.
         `succeeded` is the result of the txn's compares, or None if the request has no txn.
         """
-        name = self._names(tag, user)[0]
+        name = self.possible_names(tag, user)[0]
         if body is not None:
             if not has_values and len(body) <= INLINE_BYTES_MAX:
-                self._put(name, tag, _INLINE, revision, body)
+                self._put(name, tag, INLINE, revision, body)
                 return
             if len(body) <= self.response_bytes_max(tag):
                 self.rows.put_response(name, body)
         compares = b"" if succeeded is None else bytes([succeeded])
-        self._put(name, tag, _APART, revision, compares)
+        self._put(name, tag, SEPARATE, revision, compares)
 
     def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
-        self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])  # packs only the tag's digest
-
-    # The following methods serve the shortcut that applies a whole entry of plain puts. The responses of such puts are
-    # empty.
-
-    def of_user(self, tags: list[bytes], user: str) -> list[bytes]:
-        """Append the user to each tag, as `new_names` and `remember_puts` expect."""
-        if not user:
-            return tags
-        suffix = _user_suffix(user)
-        return [tag + suffix for tag in tags]
-
-    def new_names(self, tags: list[bytes]) -> list[bytes] | None:
-        """Return the receipt row name for each tag, or None if any key is a repeat or has an out-of-range timestamp."""
-        # Usually all keys have timestamps of one generation, so each receipt has only one possible name.
-        names = [tag[DIGEST_BYTES:] for tag in tags]
-        # Names begin with their generation. So if the lowest and the highest name share one, all names do.
-        generation = min(names)[:GENERATION_BYTES]
-        if generation in self._kept and max(names).startswith(generation):
-            return names if self._are_new(names) else None
-
-        names = []
-        possible_names: list[bytes] = []
-        for tag in tags:
-            candidates = self._names(tag, user="")
-            if not candidates:
-                return None
-            names.append(candidates[0])
-            possible_names += candidates
-        return names if self._are_new(possible_names) else None
-
-    def _are_new(self, names: list[bytes]) -> bool:
-        are_distinct = len(set(names)) == len(names)
-        return are_distinct and not self.rows.has_any(names)
-
-    def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:
-        pack = _RECEIPT.pack  # `pack` truncates each idempotency tag to its first bytes, the request's digest
-        self.rows.put_receipts(names, [pack(tag, _INLINE, revisions[at]) for at, tag in enumerate(tags)])
+        self.rows.put_receipts([name], [RECEIPT_HEAD.pack(tag, kind, revision) + rest])

@@ -42,10 +42,11 @@ from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
-from kvstore.state import prefix_quotas
-from kvstore.state.checks import check_op, check_txn, single_key, written_key
+from kvstore.state import txn_quotas
+from kvstore.state.checks import check_op, check_txn, single_key
 from kvstore.state.compares import choose_path
 from kvstore.state.counters import increment, new_values
+from kvstore.state.duplicate_keys import written_key
 from kvstore.state.expiry import expire, time_to_live
 from raft.varint import varint
 
@@ -246,7 +247,7 @@ async def _check_writes(
     may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
     counters = new_values(group, ops) if may_increment else {}
     if group.quotas is not None:
-        await prefix_quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
+        await txn_quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
 
 
 def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:

@@ -16,9 +16,10 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
-from kvstore.state import shortcuts
+from kvstore.state import batch_applier, shortcuts
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.receipts import OPAQUE
+from kvstore.state.run_applier import RunApplier
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
 from tests.support.seed import tries_all
 
@@ -135,21 +136,21 @@ async def check_shortcuts(tmp_path, monkeypatch, run_in):
     """Compare a run with shortcuts to one without. Returns its results, and the users whose requests took each."""
     taken = set()
     try_request = shortcuts.try_request
-    try_runs = shortcuts.try_runs
+    try_runs = RunApplier.try_apply
 
     def noting_request(group, tasks, request, answer):
         if result := try_request(group, tasks, request, answer):
             taken.add((request.WhichOneof("op"), request.user))
         return result
 
-    def noting_runs(group, runs, *others):
+    def noting_runs(applier, entry, runs):
         taken.update(("entry", run.who.user) for run in runs)
-        return try_runs(group, runs, *others)
+        return try_runs(applier, entry, runs)
 
     monkeypatch.setattr(shortcuts, "try_request", noting_request)
-    monkeypatch.setattr(shortcuts, "try_runs", noting_runs)
+    monkeypatch.setattr(RunApplier, "try_apply", noting_runs)
     fast = await run_in(tmp_path / "fast")
-    monkeypatch.setattr(shortcuts, "runs_to_apply", lambda *_: [])
+    monkeypatch.setattr(batch_applier, "runs_to_apply", lambda *_: [])
     monkeypatch.setattr(shortcuts, "try_request", lambda *_: None)
     assert await run_in(tmp_path / "general") == fast
     return fast[0], taken

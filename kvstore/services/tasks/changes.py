@@ -103,7 +103,12 @@ class ChangeMethod:
         if not txns:
             return True
         is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
-        return self._writes.admit(call, txns, is_costly, partial(self._propose, [(call, request)]))
+        if not self._writes.limits.check_or_fail(call, txns):
+            return False
+        if is_costly:
+            self._writes.limits.propose_if_affordable(call, txns, partial(self._propose, [(call, request)]))
+            return False
+        return True
 
     def _commands_of(self, request: Any) -> list[pb.TaskCommand]:
         if isinstance(request, pb.TaskCompleteManyRequest):

@@ -26,7 +26,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.services.tasks.checks import ANY_ID_BYTES_MAX, bad_request, check_id, check_name, check_size
 from kvstore.services.tasks.new_tasks import prepare_tasks
-from kvstore.state.checks import check_all_ops, check_txn
+from kvstore.state.checks import check_total_op_count, check_txn
 
 FOLLOW_UP_TASKS_MAX: Final = 10_000  # maximum number of follow-up tasks that one CompleteMany may submit
 
@@ -115,7 +115,7 @@ def prepare_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> Non
         elif attempt.tasks or attempt.HasField("checkpoint"):
             writing_attempts.append(attempt)
 
-    check_all_ops(txns, max_ops)
+    check_total_op_count(txns, max_ops)
     if writing_attempts:
         _check_batch_limits(writing_attempts)
     if request.is_ack and (writing_attempts or any(attempt.result for attempt in attempts)):

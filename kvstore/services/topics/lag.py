@@ -15,24 +15,18 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple, final
 
-from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.topics import UNREAD_MAX
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.log import events_of
-from kvstore.mvcc.history.records import Records
-from kvstore.mvcc.reads.search import StoredEvent
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.service import queue_info
 from kvstore.services.topics import dispatch
-from kvstore.services.topics.messages import ordering_digest
+from kvstore.services.topics.read_position import ReadPosition
 from kvstore.services.topics.window import queue_length
-from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of, subscribers, unregistered
-from kvstore.state.topics.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
 
 MEASURE_SECONDS: Final = 1.0
 STRIDE: Final = 50_000  # revisions that are searched between two checks of the deadline
@@ -57,6 +51,13 @@ class _Count:
     unread: int = 0
     continued_at: float = 0.0
 
+    def must_stop(self, deadline: float) -> bool:
+        return self.unread >= UNREAD_MAX or _loop_time() >= deadline
+
+
+def _loop_time() -> float:
+    return asyncio.get_running_loop().time()
+
 
 @final
 class LagMeter:
@@ -65,7 +66,9 @@ class LagMeter:
         self._counts: dict[str, _Count] = {}  # by the name of the subscription
         self._measuring = asyncio.Lock()
 
-    async def measure(self, is_listed: Callable[[str], bool] = bool, limit: int | None = None) -> list[Subscription]:
+    async def measure(
+        self, is_listed: Callable[[str], bool] = lambda _name: True, limit: int | None = None
+    ) -> list[Subscription]:
         """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers.
 
         `is_listed` filters the names. The default accepts all.
@@ -118,16 +121,16 @@ class LagMeter:
         if subscription.is_ordered:
             return bool(subscription.key)  # without a definition, its keys are unknown
         queued = queue_length(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
-        return queued > dispatch.WINDOW // 2 or bool(subscription.deferred)
+        refill_threshold = dispatch.WINDOW // 2
+        return queued > refill_threshold or bool(subscription.deferred)
 
     async def _fill_in_unread(self, subscriptions: Sequence[Subscription]) -> None:
         """Count unread changes until the time is up, beginning with the counts that have waited longest."""
-        now = asyncio.get_running_loop().time
-        deadline = now() + MEASURE_SECONDS
+        deadline = _loop_time() + MEASURE_SECONDS
         budget = self._server.store.budget()
         for subscription in sorted(subscriptions, key=self._last_counted):
             subscription.has_more_unread = True  # unless the count finishes below
-            if now() < deadline:
+            if _loop_time() < deadline:
                 with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
                     is_exact = await self._continue_count(subscription, deadline)
                     subscription.has_more_unread = not is_exact
@@ -140,40 +143,36 @@ class LagMeter:
         return 0 if count is None else count.continued_at
 
     async def _continue_count(self, subscription: Subscription, deadline: float) -> bool:
-        """Continue the count, and return whether it has reached the newest change without exceeding UNREAD_MAX."""
-        store = self._server.store
-        now = asyncio.get_running_loop().time
-        bounds = range_bounds(subscription.key, subscription.range_end)
-        offset_row = row_after(subscription.place)
-        deferred_rows = {key.order: row_after(key.place) for key in subscription.deferred}
-        count = self._resume_count(subscription, offset_row, deferred_rows)
-        count.continued_at = now()
+        """Continue the count, and return whether its result is exact."""
+        position = ReadPosition(self._server.store, subscription)
+        count = self._resume_count(subscription, position)
+        count.continued_at = _loop_time()
 
-        def must_stop() -> bool:
-            return count.unread >= UNREAD_MAX or now() >= deadline
-
-        end = schema.event_from(store.current_revision + 1)
-        while count.next_row < end and not must_stop():
+        end = schema.event_from(self._server.store.current_revision + 1)
+        while count.next_row < end:
+            if count.must_stop(deadline):
+                return False
             stride_end = self._end_of_stride(count.next_row, end)
-            async with aclosing(events_of(store, *bounds, count.next_row, stride_end)) as batches:
-                async for events in batches:
-                    count.unread += _count_unread(events, Records(store), subscription, offset_row, deferred_rows)
-                    last_row, _ = events[-1]
-                    count.next_row = last_row + b"\0"
-                    if must_stop():
-                        return False
-            count.next_row = stride_end
-        return count.next_row >= end and count.unread <= UNREAD_MAX
+            if not await self._count_stride(count, position, stride_end, deadline):
+                return False
+        return count.unread <= UNREAD_MAX  # a higher count is reported as UNREAD_MAX
 
-    def _resume_count(self, subscription: Subscription, offset_row: bytes, deferred_rows: dict[bytes, bytes]) -> _Count:
+    async def _count_stride(self, count: _Count, position: ReadPosition, end: bytes, deadline: float) -> bool:
+        """Advance the count to the row `end`. Returns False if it had to stop."""
+        async with aclosing(events_of(self._server.store, *position.key_range, count.next_row, end)) as batches:
+            async for events in batches:
+                count.unread += position.count_unread(events)
+                last_row, _ = events[-1]
+                count.next_row = last_row + b"\0"
+                if count.must_stop(deadline):
+                    return False
+        count.next_row = end
+        return True
+
+    def _resume_count(self, subscription: Subscription, position: ReadPosition) -> _Count:
         """Return the subscription's previous count if it is still valid, or else a new one."""
-        resume_row = max(offset_row, schema.event_from(resume_revision(subscription, subscription.place)))
-        first_unread = min([resume_row, *deferred_rows.values()])
-        # The changes before the horizon have been pruned, and cannot be counted.
-        horizon = self._server.store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
-        first_row = max(first_unread, schema.event_from(max(horizon, 1)))
-
-        start = _CountStart(subscription.id, subscription.deferrals, offset_row, first_row)
+        first_row = position.first_unread_row()
+        start = _CountStart(subscription.id, subscription.deferrals, position.offset_row, first_row)
         count = self._counts.get(subscription.name)
         if count is None or count.start != start:
             count = _Count(start, next_row=first_row)
@@ -187,32 +186,3 @@ class LagMeter:
             return end
         revision, _ = schema.split_event(rows[0])
         return min(end, schema.event_from(revision + STRIDE))
-
-
-def _count_unread(
-    events: list[StoredEvent],
-    records: Records,
-    subscription: Subscription,
-    offset_row: bytes,
-    deferred_rows: dict[bytes, bytes],
-) -> int:
-    """Count the events that the subscription wants and has not read.
-
-    Events are unread from `offset_row` on, and those of a deferred key from its row in `deferred_rows` on.
-    That dict is keyed by the digests of the keys.
-    """
-    pattern = pattern_of(subscription)
-    queue = SUBSCRIPTION_QUEUE + subscription.name
-    if pattern is not None:  # subscribers of topics do not get the deletes with which the cluster frees space
-        events = [(row, event) for row, event in events if not is_reclaimed(records, row, event)]
-    rows_and_keys = [(row, event_key(event)) for row, event in events if is_of_kind(subscription.kind, event)]
-
-    keys = {key for _, key in rows_and_keys}
-    wanted_keys = [key for key in keys if is_wanted(pattern, key)]
-    unread_from = dict.fromkeys(wanted_keys, offset_row)
-    if deferred_rows:
-        for key in wanted_keys:
-            unread_from[key] = deferred_rows.get(ordering_digest(queue, key), offset_row)
-
-    unread_rows = [row for row, key in rows_and_keys if key in unread_from and row >= unread_from[key]]
-    return len(unread_rows)

@@ -25,29 +25,51 @@ SAMPLE_KEYS: Final = 16  # how many keys of a new subscription are checked for b
 def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existing: Subscription | None) -> str:
     """Return the warning for a request that creates a subscription or changes the `existing` one, or ""."""
     subscription = updated(existing, request.subscription)  # as the request would leave it
-    if existing is not None:
-        is_consumer_connecting = request.keep  # such a request does not replace the subscription's settings
-        if is_consumer_connecting:
-            return _ignored_options_warning(existing, subscription)
-        # If a consumer group's key range changes without a seek, the group never sees earlier changes of the new keys.
-        keeps_offset = not has_start(request) and not existing.is_ordered
-        if keeps_offset and keys_of(subscription) != keys_of(existing):
-            name = subscription.name
-            return f"{name} reads its new topic or keys only from where it has read to; seek to choose the point"
+    is_consumer_connecting = request.keep  # such a request does not replace the subscription's settings
+    if existing is not None and is_consumer_connecting:
+        return _ignored_options_warning(existing, subscription)
 
-    # Changes that were restored from a snapshot file have no times, so a start time may leave them out.
-    if warning := snapshot_warning(store, revision=0, time=request.from_time):
-        return warning
-
+    key_range = range_bounds(subscription.key, subscription.range_end)
     if existing is None:
-        starts_at_oldest = not (request.from_revision or request.from_time or request.only_new)
-        if starts_at_oldest and _has_keys_older_than_history(store, subscription):
-            return f"{subscription.name} omits keys that are older than the history; `get` them, and give it a start"
-    elif has_start(request) and store.feature_level < schema.LEVEL_DELIVERY:
-        return f"below feature level 2, the messages that {subscription.name} has queued stay, and may arrive twice"
+        return (
+            _start_time_warning(store, request)
+            or _omitted_keys_warning(store, request, subscription)
+            or pruned_warning(store, request.from_revision, [key_range])
+        )
+    return (
+        _changed_keys_warning(request, existing, subscription)
+        or _start_time_warning(store, request)
+        or _old_level_seek_warning(store, request, subscription.name)
+        or pruned_warning(store, request.from_revision, [key_range])
+    )
 
-    # Retention may have pruned changes since the requested start.
-    return pruned_warning(store, request.from_revision, [range_bounds(subscription.key, subscription.range_end)])
+
+def _start_time_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest) -> str:
+    """Changes that were restored from a snapshot file have no times, so a start time may leave them out."""
+    return snapshot_warning(store, revision=0, time=request.from_time)
+
+
+def _omitted_keys_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest, subscription: Subscription) -> str:
+    """A subscription that starts at the oldest change misses the keys whose last change has been pruned."""
+    # Unlike `not has_start(request)`, this includes an explicit `from_revision` of 0.
+    starts_at_oldest = not (request.from_revision or request.from_time or request.only_new)
+    if starts_at_oldest and _has_keys_older_than_history(store, subscription):
+        return f"{subscription.name} omits keys that are older than the history; `get` them, and give it a start"
+    return ""
+
+
+def _changed_keys_warning(request: pb.TaskSetSubscriptionRequest, existing: Subscription, changed: Subscription) -> str:
+    """If a consumer group's key range changes without a seek, the group never sees earlier changes of the new keys."""
+    keeps_offset = not has_start(request) and not existing.is_ordered
+    if keeps_offset and keys_of(changed) != keys_of(existing):
+        return f"{changed.name} reads its new topic or keys only from where it has read to; seek to choose the point"
+    return ""
+
+
+def _old_level_seek_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest, name: str) -> str:
+    if has_start(request) and store.feature_level < schema.LEVEL_DELIVERY:
+        return f"below feature level 2, the messages that {name} has queued stay, and may arrive twice"
+    return ""
 
 
 def _ignored_options_warning(existing: Subscription, requested: Subscription) -> str:

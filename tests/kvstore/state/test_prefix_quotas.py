@@ -188,7 +188,7 @@ async def test_invalid_commands_change_nothing(state: State, tmp_path: Path, mon
     old = State(tmp_path / "old")
     assert await old.apply(FeatureLevel(level=schema.LEVEL_DELIVERY), quota(b"a")) == [
         AppliedResult(1, b""),
-        quota_commands.NO_LEVEL,
+        quota_commands.FEATURE_LEVEL_TOO_LOW,
     ]
     old.close()
 

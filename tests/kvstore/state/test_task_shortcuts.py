@@ -44,6 +44,6 @@ async def run(path: Path) -> list[object]:
 
 async def test_shortcuts_do_not_change_results_or_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     short = await run(tmp_path / "short")
-    for name in ("_try_submit", "_try_complete"):
+    for name in ("try_submit", "try_complete"):
         monkeypatch.setattr(shortcuts, name, lambda *_: None)
     assert await run(tmp_path / "long") == short

@@ -20,7 +20,7 @@ from kvstore.errors import COMPACTED, FUTURE_REVISION, KvError
 from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.command import decode_batch
-from kvstore.state.plain_puts import runs_of
+from kvstore.state.run_parser import runs_of
 from raft.types import Entry, EntryKind
 from tests.kvstore.state.model import Keys, Model
 from tests.kvstore.state.ttl_model import TtlModel

@@ -27,16 +27,26 @@ from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import queue_of
 
+_LEVEL_7: Final = LEVEL_TASK_INDEX
+_LEVEL_8: Final = LEVEL_FINISHED_LIMIT
+
 # Multiples of a quota's limit.
 SOFT_LIMIT_FACTOR: Final = 2
 HARD_LIMIT_FACTOR: Final = 3
+
+_SMALL_RESULT_BYTES: Final = TASK_BYTES  # a result no larger than a task's fixed overhead does not count as growth
 _SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while its queue is throttled
 
 
 def _has_level7_rules(lifecycle: Lifecycle) -> bool:
-    """The rules begin once level 7 has measured the usage of all queues, and end with the next level."""
+    """The rules begin once level 7 has measured the usage of all queues, and end with level 8."""
     is_usage_known = lifecycle.ledger.totals.is_indexed
-    return is_usage_known and lifecycle.level < LEVEL_FINISHED_LIMIT
+    return is_usage_known and lifecycle.level < _LEVEL_8
+
+
+def _is_empty_at_level7(lifecycle: Lifecycle) -> bool:
+    """Without any tasks, the usage is known to be 0 even before it has been measured."""
+    return lifecycle.level == _LEVEL_7 and lifecycle.ledger.totals.bytes == 0
 
 
 def _is_above(lifecycle: Lifecycle, quotas: QuotaChanges, prefix: bytes, factor: int, added_bytes: int = 0) -> bool:
@@ -66,13 +76,7 @@ def is_throttled(lifecycle: Lifecycle, group: WriteGroup, queue: str) -> bool:
 
 def exceeded_soft_limit(lifecycle: Lifecycle, quotas: QuotaChanges, new_tasks: Sequence[Task]) -> Limit | None:
     """Return the limit of a quota whose queues would be throttled as soon as they had the new tasks, or None."""
-    if lifecycle.level >= LEVEL_FINISHED_LIMIT:
-        return None
-    # Unlike the other rules, this one also covers the first submission to a store, which has nothing to measure.
-    totals = lifecycle.ledger.totals
-    is_empty_at_level7 = lifecycle.level >= LEVEL_TASK_INDEX and totals.bytes == 0
-    is_usage_known = totals.is_indexed or is_empty_at_level7
-    if not is_usage_known:
+    if not (_has_level7_rules(lifecycle) or _is_empty_at_level7(lifecycle)):
         return None
 
     added_by_prefix: Counter[bytes] = Counter()
@@ -93,6 +97,7 @@ def throttle(lifecycle: Lifecycle, group: WriteGroup, queues: Iterable[str], fac
 
     group.quotas.count_refusal(prefix)
     limit = group.quotas.quota(prefix).max_bytes
+    # The text names the soft limit, which is exceeded with either factor.
     reason = f"the tasks of {shown_prefix(prefix)} have more than twice its quota of {limit} bytes"
     raise rate_limited(f"{reason}; raise the quota, or delete tasks", RETRY_MS)
 
@@ -113,7 +118,7 @@ def _throttle_retry(lifecycle: Lifecycle, group: WriteGroup, task_id: str) -> No
     """Retrying a workflow run adds an entry to its journal. Retrying any other task adds nothing."""
     has_journal = lifecycle.journals.head(task_id) is not None
     if has_journal:
-        queue = queue_of(lifecycle.rows, task_id) or ""
+        queue = queue_of(lifecycle.rows, task_id) or ""  # None only if the task does not exist
         throttle(lifecycle, group, [queue])
 
 
@@ -124,20 +129,27 @@ def _throttle_completion(lifecycle: Lifecycle, group: WriteGroup, completion: Ta
         return  # the fencing token is stale or another task's, so the request adds nothing
 
     growing_queues = queues_of(completion.tasks)
-    records_step = completion.checkpoint.HasField("entry")
-    has_large_result = len(completion.result) > TASK_BYTES
-    is_indexed = bool(attempt.listing)  # only indexed tasks count towards the usage of their queue
-    if is_indexed and (records_step or has_large_result):
+    counts_towards_usage = bool(attempt.listing)  # only the tasks in the task index have a listing
+    if counts_towards_usage and _stores_data(completion):
         growing_queues.append(attempt.queue)
     if _first_prefix_above(lifecycle, group, growing_queues, SOFT_LIMIT_FACTOR) is None:
         return  # the usual case, which need not search the worker's attempts
 
-    worker = lifecycle.ledger.workers[attempt.holder]
-    tokens_in_queue = (token for token, other in worker.attempts.items() if other.queue == attempt.queue)
-    # Fencing tokens increase, so a lower token belongs to an older attempt.
-    has_older_attempt = any(token < completion.token for token in tokens_in_queue)
-    factor = SOFT_LIMIT_FACTOR if has_older_attempt else HARD_LIMIT_FACTOR
+    factor = HARD_LIMIT_FACTOR if _is_oldest_attempt(lifecycle, completion.token) else SOFT_LIMIT_FACTOR
     throttle(lifecycle, group, growing_queues, factor)
+
+
+def _stores_data(completion: TaskCompleteRequest) -> bool:
+    records_step = completion.checkpoint.HasField("entry")
+    return records_step or len(completion.result) > _SMALL_RESULT_BYTES
+
+
+def _is_oldest_attempt(lifecycle: Lifecycle, token: int) -> bool:
+    """Whether a running attempt is its worker's oldest in its queue. Older attempts have lower fencing tokens."""
+    attempt = lifecycle.ledger.running[token]
+    worker = lifecycle.ledger.workers[attempt.holder]
+    tokens_in_queue = (other_token for other_token, other in worker.attempts.items() if other.queue == attempt.queue)
+    return all(token <= other_token for other_token in tokens_in_queue)
 
 
 def _shorten_error(lifecycle: Lifecycle, group: WriteGroup, failure: TaskFailRequest) -> None:

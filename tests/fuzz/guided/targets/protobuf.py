@@ -16,14 +16,22 @@ from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, Txn
 from kvstore.services.kv import KvService
 from kvstore.state import command
 from kvstore.state.command import Op
-from kvstore.state.plain_puts import is_compare_and_set, is_plain_put, runs_of, time_of
+from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
+from kvstore.state.run_parser import runs_of, time_of
 from raft import codec, messages
 from raft.errors import MalformedMessage
 from raft.pb.peer_pb2 import MessageBatch
 from raft.types import Entry, EntryKind
 from raft.varint import varint
 
-MODULES = ("kvstore.state.plain_puts", "kvstore.state.command", "kvstore.mvcc.encoding", "raft.codec", "raft.varint")
+MODULES = (
+    "kvstore.state.plain_puts",
+    "kvstore.state.run_parser",
+    "kvstore.state.command",
+    "kvstore.mvcc.encoding",
+    "raft.codec",
+    "raft.varint",
+)
 WORDS = (b"\x80\x00", b"\x81\x80\x00", b"\xff" * 9 + b"\x01", b"\xff" * 8 + b"\x7f")
 
 M = TypeVar("M", bound=Message)
@@ -92,7 +100,7 @@ def _check_batch(data: bytes) -> bool:
     batch = RequestBatch.FromString(data)
     expected = RequestBatch(format=command.FORMAT, time=time_of(data))
     for run in runs:
-        tags = dict(zip(run.tagged, run.tags, strict=True))
+        tags = dict(zip(run.idempotent_puts, run.idempotency_tags, strict=True))
         for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=False)):
             assert key
             request = expected.requests.add(
@@ -106,10 +114,14 @@ def _check_batch(data: bytes) -> bool:
                 assert whole == request
             else:
                 request.put.CopyFrom(PutRequest(key=key, value=value))
-        if run.last is not None:
-            assert (run.last.member, run.last.boot, run.last.sequence) == (run.member, run.boot, run.sequences[-1])
-            assert run.last.HasField("ack") or run.last.task.HasField("feed")
-            expected.requests.append(run.last)
+        if run.trailing_request is not None:
+            assert (run.trailing_request.member, run.trailing_request.boot, run.trailing_request.sequence) == (
+                run.member,
+                run.boot,
+                run.sequences[-1],
+            )
+            assert run.trailing_request.HasField("ack") or run.trailing_request.task.HasField("feed")
+            expected.requests.append(run.trailing_request)
     assert batch == expected
     return True
 

@@ -1,0 +1,70 @@
+"""Catalog: how the methods of the subscription service look up subscriptions and propose changes to them.
+
+There are two kinds. A *consumer group* gets its messages through a task queue. An *ordered* subscriber reads the
+history itself, and stores its offset in a key. An ordered subscription is *unregistered* if it has that key but no
+stored definition. That is the case with older clients, and in a cluster below the feature level LEVEL_DELIVERY.
+"""
+
+import asyncio
+from typing import Any, Final, final
+
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
+from kvstore.rpc.server.base import Call
+from kvstore.server.requests.proposal import Answer, Proposal
+from kvstore.server.server import KvServer
+from kvstore.services.permissions import check
+from kvstore.state.applier import AppliedResult
+from kvstore.state.command import Op
+from kvstore.state.tasks.admission.permissions import (
+    refuse_writing_queue,
+)
+from kvstore.state.topics.offsets import stored_offset
+
+CLEARING_POLL_SECONDS: Final = 0.05
+CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old messages to be removed
+
+
+@final
+class Catalog:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+
+    def get(self, name: str) -> Subscription | None:
+        return self._server.tasks.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + name)
+
+    def is_unregistered(self, name: str) -> bool:
+        return self.get(name) is None and stored_offset(self._server.store, name) is not None
+
+    async def require_permission_and_ordered_support(self, call: Call, name: str) -> None:
+        """Raise KvError unless the caller may change the subscription, and the cluster supports ordered ones."""
+        who = self._server.auth.identify(call)
+        check(refuse_writing_queue(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
+        await self._server.features.require_level("ordered subscriptions", schema.LEVEL_DELIVERY, who.user)
+
+    async def propose(self, call: Call, *commands: TaskCommand) -> list[AppliedResult]:
+        """Propose the commands together. Raises the KvError of the first one that is refused."""
+        who = self._server.auth.identify(call)
+        futures: list[asyncio.Future[Any]] = []
+        proposals = []
+        for command in commands:
+            future = asyncio.get_running_loop().create_future()
+            futures.append(future)
+            proposals.append(Proposal(Op.TASK, command.SerializeToString(), Answer(future), who.user, who.revision))
+        self._server.propose(proposals)
+
+        results = await asyncio.gather(*futures)
+        for result in results:
+            if isinstance(result, KvError):
+                raise result.fresh()
+        return results
+
+    async def wait_for_old_messages_removed(self, name: str) -> None:
+        """Wait briefly until old messages are removed, so that a list right after a seek does not show them."""
+        for _ in range(CLEARING_POLLS):
+            queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+            if queue is None or not queue.row.clearing:
+                return
+            await asyncio.sleep(CLEARING_POLL_SECONDS)

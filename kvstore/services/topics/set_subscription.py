@@ -1,0 +1,148 @@
+"""Handles SetSubscription and SetOrderedSubscription, which create, change or seek a subscription.
+
+    validate --> adapt to an old feature level --> propose --> reply, perhaps with a warning
+
+A request with `keep` comes from a consumer that connects: it creates a missing subscription, and keeps an existing one.
+
+An *ordered* subscriber reads the history itself, so it also works *unregistered*, without a stored definition. Below
+the feature level LEVEL_DELIVERY, only consumer groups have a definition.
+"""
+
+from typing import final
+
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.common.topics import foreign_syntax
+from kvstore.mvcc import schema
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
+from kvstore.rpc.server.base import Call
+from kvstore.server.members.features import CONSUMER_GROUPS
+from kvstore.server.server import KvServer
+from kvstore.services.permissions import check
+from kvstore.services.tasks.checks import bad_request
+from kvstore.services.tasks.old_levels import check_for_old_levels
+from kvstore.services.tasks.service import TaskService
+from kvstore.services.topics.catalog import Catalog
+from kvstore.services.topics.definitions import clear_cluster_fields, normalize
+from kvstore.services.topics.start_position import resolve_start
+from kvstore.services.topics.warning import warning_for
+from kvstore.state.tasks.admission.permissions import (
+    refuse_command_basic,
+)
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import updated
+from kvstore.state.topics.subscriptions import NO_KEYS
+
+
+@final
+class SubscriptionSetter:
+    def __init__(self, server: KvServer, tasks: TaskService, catalog: Catalog) -> None:
+        self._server = server
+        self._tasks = tasks
+        self._catalog = catalog
+
+    async def set_ordered(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        request.subscription.is_ordered = True
+        await self.set(call, request)
+
+    async def set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        await self._validate(call, request)
+        if self._is_old_level:
+            if _is_ordered_subscriber_connecting(request):
+                self._tasks.reply(call, pb.TaskSetSubscriptionResponse())  # it stays unregistered
+                return
+            await self._adapt_to_old_level(call, request)
+        await self._propose_and_reply(call, request)
+
+    @property
+    def _is_old_level(self) -> bool:
+        return self._server.store.feature_level < schema.LEVEL_DELIVERY
+
+    async def _validate(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Check the request, and fill in its keys and its start revision. Raises KvError."""
+        subscription = request.subscription
+        request.DiscardUnknownFields()
+        normalize(subscription)
+        if not _is_ordered_subscriber_connecting(request):
+            await self._server.features.require(CONSUMER_GROUPS)
+
+        has_start = bool(request.from_time or request.from_revision)
+        needs_current_state = has_start or bool(foreign_syntax(subscription.pattern)) or self._is_old_level
+        if needs_current_state:
+            await self._server.linearizable()
+            # Check the permissions first, because the other errors reveal something about the keys.
+            self._check_permissions(call, request)
+            self._check_pattern(subscription)
+            resolve_start(self._server, request, self._catalog.get(subscription.name))
+
+    def _check_permissions(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        store = self._server.store
+        ledger = self._server.tasks.ledger
+        if store.auth.enabled:
+            command = TaskCommand(set_subscription=request)
+            check(refuse_command_basic(store.auth, self._server.auth.identify(call), command, TaskRows(store), ledger))
+
+    def _check_pattern(self, subscription: Subscription) -> None:
+        """Refuse a new pattern that looks like another system's wildcards, unless a topic has exactly that name."""
+        existing = self._catalog.get(subscription.name)
+        if existing is not None and existing.pattern == subscription.pattern:
+            return
+        if self._catalog.is_unregistered(subscription.name):
+            return  # its pattern is unknown, and is assumed to be unchanged
+        problem = foreign_syntax(subscription.pattern)
+        if problem and not self._has_topic(subscription):
+            raise bad_request(problem)
+
+    def _has_topic(self, subscription: Subscription) -> bool:
+        """Whether there is a topic with exactly the name of the pattern."""
+        if not subscription.key.endswith(subscription.pattern.encode() + b"/"):
+            return False
+        scan = self._server.store.scan_latest(subscription.key, subscription.range_end)
+        # A scan stops early if it meets many keys of a revoked lease. Those keys also show that the topic exists.
+        return bool(scan.rows(1)) or not scan.done
+
+    async def _adapt_to_old_level(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        name = request.subscription.name
+        changes_unregistered = not request.keep and self._catalog.is_unregistered(name)
+        if request.subscription.is_ordered or changes_unregistered:
+            await self._catalog.require_permission_and_ordered_support(call, name)
+        else:
+            self._fill_in_omitted(request)
+
+    def _fill_in_omitted(self, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Fill in the settings that the request omits. Below LEVEL_DELIVERY, apply overwrites all settings."""
+        subscription = updated(self._catalog.get(request.subscription.name), request.subscription)
+        if not subscription.key:
+            raise NO_KEYS.fresh()
+        clear_cluster_fields(subscription)
+        request.subscription.CopyFrom(subscription)
+        request.request_id = 0  # it makes a seek idempotent, which the old levels do not support
+
+    async def _propose_and_reply(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        server = self._server
+        name = request.subscription.name
+        command = TaskCommand(set_subscription=request)
+        check_for_old_levels(server.store, server.tasks.ledger, command, server.auth.identify(call))
+        warning = warning_for(server.store, request, self._catalog.get(name))
+
+        [result] = await self._catalog.propose(call, command)
+        await self._catalog.wait_for_old_messages_removed(name)
+
+        # Concatenated protobuf messages are parsed as one.
+        response = server.header(result.revision)
+        if result.body:  # only an ordered subscription's result has one
+            response += result.body + self._encode_pause(name)
+        response += pb.TaskSetSubscriptionResponse(warning=warning).SerializeToString()
+        call.reply(response)
+
+    def _encode_pause(self, name: str) -> bytes:
+        """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""
+        queue = self._server.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + name)
+        if queue is None or not queue.row.paused:
+            return b""
+        paused = Subscription(queue=pb.TaskQueue(paused=True))
+        return pb.TaskSetSubscriptionResponse(subscription=paused).SerializeToString()
+
+
+def _is_ordered_subscriber_connecting(request: pb.TaskSetSubscriptionRequest) -> bool:
+    return request.subscription.is_ordered and request.keep

@@ -1,0 +1,201 @@
+"""Applies one request of a log entry, in one of three ways.
+
+    apply          the general path, which can apply any request: permissions, then alarms, then the operation
+    try_shortcut   a faster way to the same result, for the most common requests (shortcuts.py)
+    apply_once     for a request with an idempotency key: returns the result that is stored in the key's *receipt*,
+                   or else takes one of the ways above and stores a receipt
+
+`responds` says whether the body of the response must be built. Usually only the member that has received the request
+needs it.
+"""
+
+from typing import Final, final
+
+from kvstore import errors
+from kvstore.auth.table import Identity
+from kvstore.common.transactions import AnyTxn
+from kvstore.errors import KvError
+from kvstore.mvcc.deletes import revoke
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import Request
+from kvstore.state import auth, shortcuts
+from kvstore.state.cluster import alarms
+from kvstore.state.draining import is_exempt_from_nospace
+from kvstore.state.leases import leases_to_revoke
+from kvstore.state.operations import Result, apply_operation, txn_in
+from kvstore.state.origins import encode_origin
+from kvstore.state.queue_commands import Tasks
+from kvstore.state.receipts import Receipts
+from kvstore.state.response_size import are_small, reads_of
+from kvstore.state.tasks.admission.permissions import refuse_command
+from kvstore.state.tasks.commands import attempts
+from kvstore.state.txn import AppliedResult
+
+# The task commands that select an existing task or schedule by its id or name.
+_COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule")
+
+
+@final
+class EntryContext:
+    """The log entry that is being applied, and how far that has come."""
+
+    def __init__(self, group: WriteGroup, term: int) -> None:
+        self.group = group  # collects the changes
+        self.term = term
+        self.position = 0  # of the current request within the entry
+        self.origins: list[bytes] = []  # for the history: which request has created each of the entry's revisions
+        self.results: list[tuple[int, Result]] = []  # (sequence number, result) for the clients of this member
+
+
+@final
+class RequestApplier:
+    def __init__(self, store: MvccStore, tasks: Tasks, receipts: Receipts) -> None:
+        self._store = store
+        self.tasks = tasks
+        self.receipts = receipts
+        self.active_alarms = alarms.raised(store)
+        store.on_swap.append(self._reload_alarms)
+
+    def _reload_alarms(self) -> None:
+        self.active_alarms = alarms.raised(self._store)
+
+    async def apply(self, entry: EntryContext, request: Request, responds: bool) -> Result:
+        """The general path: apply any request with all checks, and make its changes one revision."""
+        group = entry.group
+        txn = txn_in(request)
+        if group.auth.table.enabled:
+            denied = await auth.permission_error(group, request, txn, self.tasks.ledger)
+            if denied is not None:
+                return denied
+        if self.active_alarms:
+            refused = self._alarm_error(group, request, txn)
+            if refused is not None:
+                return refused
+
+        if request.HasField("lease_revoke"):
+            return await self._revoke(entry, request)
+        result = await apply_operation(group, self.tasks, request, txn, entry.term, responds)
+        if group.end_request():
+            entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
+
+        if request.HasField("alarm"):
+            self.active_alarms = alarms.raised(group)
+        elif request.HasField("feature_level"):
+            self.tasks.ledger.remove_unused()
+        elif request.history.HasField("erase") and isinstance(result, AppliedResult):
+            # The stored responses may contain erased values.
+            self.receipts.rows.drop_responses()
+        return result
+
+    def _alarm_error(self, group: WriteGroup, request: Request, txn: AnyTxn | None) -> KvError | None:
+        """Return the error with which an active alarm refuses the request, or None.
+
+        A full store still accepts the requests that consumers need to drain their backlog, and repeated completions.
+        """
+        refused = alarms.refusal(self.active_alarms, request, txn)
+        if refused is None or refused != errors.NO_SPACE:
+            return refused
+        if is_exempt_from_nospace(group, request, txn):
+            return None
+        is_completion = group.feature_level >= LEVEL_WRITES and request.task.HasField("complete")
+        if is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete):
+            return None
+        return refused
+
+    async def _revoke(self, entry: EntryContext, request: Request) -> Result:
+        """Revoke leases. This is the only request that may create several revisions: one for each lease's keys."""
+        group = entry.group
+        leases = leases_to_revoke(group, request, entry.term)
+        if isinstance(leases, KvError):
+            return leases
+        for lease in leases:
+            await revoke(group, lease)
+            await attempts.end_lost_attempts(self.tasks.lifecycle, group, lease)
+            if group.end_request():
+                entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
+        return AppliedResult(group.current_revision, b"")
+
+    def try_shortcut(self, entry: EntryContext, request: Request, responds: bool) -> Result | None:
+        """Apply a request by a shortcut. Returns None, with nothing changed, if the request needs the general path."""
+        if self.active_alarms:
+            return None
+        group = entry.group
+        revision = group.current_revision
+        result = shortcuts.try_request(group, self.tasks, request, responds)
+        if group.current_revision > revision:
+            entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
+        return result
+
+    async def apply_once(self, entry: EntryContext, request: Request, is_ours: bool) -> Result:
+        """Apply a request with an idempotency key, or return the outcome stored in its receipt if it is a repeat.
+
+        `is_ours` says whether the client waits on this member.
+        """
+        group = entry.group
+        receipts = self.receipts
+        tag = request.idempotency_tag
+        user = request.user
+        stored_result = receipts.recall(tag, user)
+        if stored_result is not None:
+            if group.auth.table.enabled:
+                denied = await self._permission_error_of_repeat(group, request)
+                if denied is not None:
+                    return denied
+            return stored_result
+
+        is_plain_put = request.HasField("put") and not request.put.prev_kv
+        reads = [] if is_plain_put else reads_of(txn_in(request))
+        is_small = True
+        if reads:
+            is_small = await are_small(group, reads, receipts.response_bytes_max(tag))
+
+        # Every member builds a small response, to store it in the receipt. All must succeed alike, so that response is
+        # not metered against the member's own memory limit.
+        responds = is_ours or is_small
+        group.begin_keyed_request(is_metered=not is_small)
+        result = self.try_shortcut(entry, request, responds)
+        if result is None:
+            result = await self.apply(entry, request, responds)
+        group.is_metered = True
+
+        if isinstance(result, AppliedResult) and is_small:
+            # A request that sets a password has an empty response, so its receipt holds the hash instead.
+            body = result.body or _password_hash(request)
+            receipts.remember(tag, user, result.revision, body, has_values=bool(reads), succeeded=group.txn_succeeded)
+        else:
+            self._remember_without_response(group, tag, user, result)
+        return result
+
+    def _remember_without_response(self, group: WriteGroup, tag: bytes, user: str, result: Result) -> None:
+        """Store the receipt of a request that was refused, or whose response is too large to store."""
+        if isinstance(result, KvError) and not _was_applied_despite(result):
+            self.receipts.remember_refusal(tag, user, result)
+        else:
+            self.receipts.remember(
+                tag, user, group.current_revision, body=None, has_values=True, succeeded=group.txn_succeeded
+            )
+
+    async def _permission_error_of_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
+        """Check permissions again for a repeated request, since its stored response may hold values."""
+        refused = await auth.permission_error(group, request, txn_in(request), self.tasks.ledger)
+        if refused is not None or not request.HasField("task"):
+            return refused
+
+        who = Identity(request.user, request.auth_revision)
+        # The responses to these commands hold no values, so the queue's permissions are not checked again. That check
+        # could wrongly fail, because the id or name may belong to another team's task or schedule by now.
+        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.level >= LEVEL_TASK_INDEX:
+            return group.auth.table.refuse_stale(who)
+        return refuse_command(group.auth.table, who, request.task, self.tasks.lifecycle.rows, self.tasks.ledger)
+
+
+def _was_applied_despite(error: KvError) -> bool:
+    """Whether the error says that the request has taken effect, and that only its response is missing."""
+    return error.message.startswith(errors.APPLIED)
+
+
+def _password_hash(request: Request) -> bytes:
+    """Return the password hash to store with an idempotency key, so that a retry's password can be verified."""
+    return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()

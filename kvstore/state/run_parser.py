@@ -1,0 +1,219 @@
+"""Parses a log entry of plain puts (plain_puts.py) into runs, without creating protobuf's objects for them.
+
+Only this layout is recognised, and any other entry is left to protobuf:
+
+    RequestBatch   format time request...
+    Request        member boot sequence [user] [auth_revision] op
+    op             [idempotency_tag] put | compare-and-set | a consumer group's dispatch or acknowledgement
+
+The requests of consumer groups are accepted because they usually share their entries with the puts of messages.
+
+`at` is the position of the next byte to read. Truncated data raises IndexError, which `runs_of` catches.
+"""
+
+from struct import Struct
+from typing import Final, final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.auth.table import NOBODY, Identity
+from kvstore.pb.command_pb2 import Request
+from kvstore.state.plain_puts import INVALID, TXN_COMPARE, compare_and_set_bounds, field_bounds, put_bounds, read_varint
+
+_BATCH_HEAD: Final = b"\x08\x01\x11"  # format 1, and the tag of the time
+_TIME: Final = Struct("<3xq")  # skips _BATCH_HEAD
+_REQUESTS_AT: Final = 11  # after _BATCH_HEAD and the time
+_MEMBER: Final = Struct("<xQ")  # skips the tag
+
+_BATCH_REQUEST: Final = 0x1A  # the protobuf tag of RequestBatch.requests
+_COMMAND_DISPATCH: Final = 0x72  # the protobuf tag of TaskCommand.feed
+
+# The protobuf tags of the fields of Request.
+_MEMBER_FIELD: Final = 0x09
+_BOOT_FIELD: Final = 0x10
+_SEQUENCE_FIELD: Final = 0x18
+_USER_FIELD: Final = 0x22
+_AUTH_REVISION_FIELD: Final = 0x28
+_IDEMPOTENCY_FIELD: Final = 0x3A
+
+# The tags of Request.op have two bytes: put is 82 01, txn 92 01, task 82 03, and ack 92 03.
+_PUT_FIRST_BYTE: Final = 0x82
+_TXN_FIRST_BYTE: Final = 0x92
+_PUT_OR_TXN_SECOND_BYTE: Final = 0x01
+_TASK_FIRST_BYTE: Final = 0x82
+_ACK_FIRST_BYTE: Final = 0x92
+_TASK_OR_ACK_SECOND_BYTE: Final = 0x03
+
+
+@final
+class Condition:
+    """The compare of a txn that puts a key only if the key has the expected mod revision."""
+
+    __slots__ = ("_batch", "_end", "_start", "compare")
+
+    def __init__(self, compare: bytes, batch: bytes, start: int, end: int) -> None:
+        """`compare` is an encoded Compare, and batch[start:end] the encoded Request."""
+        self.compare = compare
+        self._batch = batch
+        self._start = start
+        self._end = end
+
+    def request(self) -> Request:
+        return Request.FromString(self._batch[self._start : self._end])
+
+
+@final
+class Run:
+    """Consecutive puts from one member and user, with increasing sequence numbers."""
+
+    def __init__(self, member: int, boot: int, head: bytes) -> None:
+        self.member = member
+        self.boot = boot
+        self.head = head  # the bytes that each request of the run begins with
+        self.encoded_who = b""  # the encoded fields `user` and `auth_revision` of each request
+        self.who = NOBODY
+        self.sequences: list[int] = []
+        self.keys: list[bytes] = []
+        self.values: list[bytes] = []
+        self.idempotency_tags: list[bytes] = []  # of the puts that have one
+        self.idempotent_puts: list[int] = []  # the positions in `keys` of those puts
+        self.conditions: dict[int, Condition] = {}  # the compares of the puts that have one, by position in `keys`
+        # A dispatch or an acknowledgement that follows the puts and ends the run. Its sequence number is the last item
+        # of `sequences`.
+        self.trailing_request: Request | None = None
+
+
+def time_of(batch: bytes) -> int:
+    """Return the time of a batch that `runs_of` has accepted."""
+    return int(_TIME.unpack_from(batch)[0])
+
+
+def runs_of(batch: bytes) -> list[Run]:
+    """Parse an encoded RequestBatch. Returns [] if any request differs from the layout above."""
+    if not batch.startswith(_BATCH_HEAD):
+        return []
+    runs: list[Run] = []
+    at = _REQUESTS_AT
+    try:
+        while at != INVALID and at < len(batch):
+            at = _read_request(batch, at, runs)
+    except (IndexError, DecodeError):
+        return []
+    return runs if at == len(batch) else []
+
+
+def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
+    """Add the request at `at` to `runs`. Returns the position where it ends, or INVALID."""
+    start, end = field_bounds(data, at, _BATCH_REQUEST)
+    if end == INVALID:
+        return INVALID
+
+    # Continue the last run if the request has the same member and boot.
+    has_open_run = len(runs) > 0 and runs[-1].trailing_request is None
+    if not has_open_run or data[start : start + len(runs[-1].head)] != runs[-1].head:
+        new_run = _read_head(data, start)
+        if new_run is None:
+            return INVALID
+        runs.append(new_run)
+    run = runs[-1]
+
+    sequence, who_start = read_varint(data, start + len(run.head))
+    previous_sequence = run.sequences[-1] if run.sequences else 0
+    at = _skip_who(data, who_start)
+    if sequence <= previous_sequence or at == INVALID:
+        return INVALID
+
+    # If neither the request nor the run has a user, there is nothing to slice and compare.
+    is_anonymous = at == who_start and not run.encoded_who
+    if not is_anonymous and data[who_start:at] != run.encoded_who:
+        run = _change_user(runs, data[who_start:at])
+
+    run.sequences.append(sequence)
+    if data[at + 1] == _TASK_OR_ACK_SECOND_BYTE and _is_of_consumer_group(data, at, end):
+        run.trailing_request = Request.FromString(data[start:end])
+        return end
+    if data[at] == _TXN_FIRST_BYTE:
+        return _add_compare_and_set(run, data, start, at, end)
+    return _add_put(run, data, at, end)
+
+
+def _read_head(data: bytes, at: int) -> Run | None:
+    """Return an empty run for the member and the boot number with which a request begins, or None."""
+    boot_at = at + _MEMBER.size
+    boot, sequence_at = read_varint(data, boot_at + 1)
+    if data[at] != _MEMBER_FIELD or data[boot_at] != _BOOT_FIELD:
+        return None
+    if boot == INVALID or data[sequence_at] != _SEQUENCE_FIELD:
+        return None
+    (member,) = _MEMBER.unpack_from(data, at)
+    return Run(member, boot, data[at : sequence_at + 1])
+
+
+def _change_user(runs: list[Run], encoded_who: bytes) -> Run:
+    """Return the run for a request of another user. That is a new run, unless the last one is still empty."""
+    run = runs[-1]
+    if run.sequences:
+        run = Run(run.member, run.boot, run.head)
+        runs.append(run)
+    request = Request.FromString(encoded_who)
+    run.encoded_who = encoded_who
+    run.who = Identity(request.user, request.auth_revision)
+    return run
+
+
+def _add_put(run: Run, data: bytes, at: int, end: int) -> int:
+    """Add the put in data[at:end], which may begin with an idempotency tag. Returns `end`, or INVALID."""
+    if data[at] == _IDEMPOTENCY_FIELD:
+        tag_start, tag_end = field_bounds(data, at, _IDEMPOTENCY_FIELD)
+        if tag_end <= tag_start:  # empty or INVALID
+            return INVALID
+        run.idempotency_tags.append(data[tag_start:tag_end])
+        run.idempotent_puts.append(len(run.keys))
+        at = tag_end
+
+    put_start, put_end = field_bounds(data, at + 1, _PUT_OR_TXN_SECOND_BYTE)
+    if data[at] != _PUT_FIRST_BYTE or put_end != end:
+        return INVALID
+    key_start, key_end, value_start, value_end = put_bounds(data, put_start, end)
+    if key_start == INVALID:
+        return INVALID
+
+    run.keys.append(data[key_start:key_end])
+    run.values.append(data[value_start:value_end])
+    return end
+
+
+def _add_compare_and_set(run: Run, data: bytes, request_start: int, at: int, end: int) -> int:
+    """Add the txn in data[at:end] as a put with a condition. Returns `end`, or INVALID."""
+    txn_start, txn_end = field_bounds(data, at + 1, _PUT_OR_TXN_SECOND_BYTE)
+    if txn_end != end:
+        return INVALID
+    key_start, key_end, value_start, value_end = compare_and_set_bounds(data, txn_start, end)
+    if key_start == INVALID:
+        return INVALID
+
+    compare_start, compare_end = field_bounds(data, txn_start, TXN_COMPARE)
+    run.conditions[len(run.keys)] = Condition(data[compare_start:compare_end], data, request_start, end)
+    run.keys.append(data[key_start:key_end])
+    run.values.append(data[value_start:value_end])
+    return end
+
+
+def _skip_who(data: bytes, at: int) -> int:
+    """Return the position after the user and auth revision that may begin at `at`, or INVALID."""
+    if data[at] == _USER_FIELD:
+        _, at = field_bounds(data, at, _USER_FIELD)
+    if at != INVALID and data[at] == _AUTH_REVISION_FIELD:
+        _, at = read_varint(data, at + 1)
+    return at
+
+
+def _is_of_consumer_group(data: bytes, at: int, end: int) -> bool:
+    """Whether data[at:end] is the `op` of a Request that only dispatches or acknowledges messages."""
+    start, op_end = field_bounds(data, at + 1, _TASK_OR_ACK_SECOND_BYTE)
+    if op_end != end:
+        return False
+    if data[at] == _TASK_FIRST_BYTE:
+        _, dispatch_end = field_bounds(data, start, _COMMAND_DISPATCH)
+        return dispatch_end == end
+    return data[at] == _ACK_FIRST_BYTE

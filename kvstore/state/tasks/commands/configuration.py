@@ -1,0 +1,62 @@
+"""Applies the commands that configure a queue, and those that set or delete a schedule."""
+
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
+from kvstore.pb.tasks_pb2 import (
+    TaskDeleteScheduleRequest,
+    TaskSchedule,
+    TaskSetQueueRequest,
+    TaskSetScheduleRequest,
+    TaskSetScheduleResponse,
+)
+from kvstore.state.tasks.lifecycle import Lifecycle
+
+
+def set_queue(lifecycle: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
+    row = lifecycle.ledger.edit_queue(request.name)
+    if request.HasField("paused"):
+        row.paused = request.paused
+    if request.HasField("concurrency"):
+        row.concurrency = request.concurrency
+    if request.HasField("rate"):
+        row.rate = request.rate
+        row.next = now  # the next task may start at once
+
+
+def set_schedule(lifecycle: Lifecycle, request: TaskSetScheduleRequest) -> bytes:
+    """Create or replace a schedule. Returns the encoded response. Raises KvError.
+
+    `request.owner` names the app that declares the schedule, which may replace only its own. `request.if_timer` makes
+    the request conditional: a schedule's timer number changes with every write, and so serves as its version.
+    """
+    schedule = request.schedule
+    if request.if_timer and lifecycle.level >= LEVEL_TRANSACTIONS:
+        lifecycle.schedules.check_unchanged(schedule.name, request.if_timer)
+    if request.owner and lifecycle.level >= LEVEL_TRANSACTIONS:
+        declared = lifecycle.schedules.get_own(schedule.name, request.owner)
+        schedule.owner = request.owner
+        if declared is not None and declared.paused:
+            schedule.paused = True  # an app that restarts does not undo an operator's pause
+
+    response = TaskSetScheduleResponse()
+    is_unconditional = not request.owner and not request.if_timer
+    if lifecycle.level >= LEVEL_TASK_INDEX and is_unconditional:
+        response = _describe_replacement(lifecycle.schedules.get(schedule.name), schedule)
+    lifecycle.mark_indexed_if_empty()
+    lifecycle.schedules.set(schedule)
+    return response.SerializeToString()
+
+
+def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSetScheduleResponse:
+    response = TaskSetScheduleResponse()
+    if old is not None:
+        response.resumed = old.paused and not new.paused
+        response.declared_by = old.owner
+        if old.task.queue != new.task.queue:
+            response.moved_from = old.task.queue
+    return response
+
+
+def delete_schedule(lifecycle: Lifecycle, request: TaskDeleteScheduleRequest) -> None:
+    if request.owner and lifecycle.level >= LEVEL_TRANSACTIONS:
+        lifecycle.schedules.get_own(request.name, request.owner)  # raises unless the app owns the schedule
+    lifecycle.schedules.delete(request.name)
