@@ -18,7 +18,7 @@ import yaml
 
 from kvstore.cli.health import health_url, member_config
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
-from kvstore.server.members.peers import REMOVED_FILE
+from kvstore.server.members.rejections import REMOVED_FILE
 from kvstore.settings.config import ServerConfig, resolve
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member, clean_environment

@@ -20,7 +20,7 @@ from kvstore.rpc.server.http1 import Http1Limits
 from kvstore.server import lease_shares, passwords, user_quotas
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms
-from kvstore.server.members import membership
+from kvstore.server.members import learner_joins
 from kvstore.server.requests import batcher
 from kvstore.server.space import history_pruning
 from kvstore.server.space import quota as space_quota
@@ -68,7 +68,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     # Cluster
     "`--quota-backend-bytes` ({})": [size(space_quota.DEFAULT_BYTES)],
     "`--voters-max` ({})": [DEFAULTS.voters_max],
-    "| learners | {}; `--max-learners` ({})": [membership.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
+    "| learners | {}; `--max-learners` ({})": [learner_joins.JOINED_LEARNERS_MAX, DEFAULTS.max_learners],
     "`--snapshot-bytes-per-second` ({} per second)": [size(SPEED_MAX)],
     "at a time | {} | A backup whose reader stalls for {} minutes": [backups.BACKUPS_MAX, backups.STALL_SECONDS / 60],
     "backup key file | {}": [codec.KEYS_MAX],

@@ -51,6 +51,7 @@ from kvstore.server.maintenance.corruption import CorruptionMonitor
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.expiry import KeyExpiry
+from kvstore.server.maintenance.local_erasure import LocalErasure
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.clocks import Clocks
@@ -59,7 +60,8 @@ from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import GrpcLeaderCalls, LeaderCalls
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.overview import Overview
-from kvstore.server.members.peers import LOST_DATA, Peers
+from kvstore.server.members.peers import Peers
+from kvstore.server.members.rejections import LOST_DATA
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.requests.batcher import DEADLINE_CHECK_SECONDS, Batcher
@@ -220,9 +222,8 @@ class KvServer:
         self.compactor = Compactor(member.store)
         self.defragmenter = Defragmenter(self, self.compactor)
         self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
-        self.eraser = Eraser(
-            self, calls, self.peers, self.features, member.storage, member.folders, self.snapshot_files
-        )
+        local_erasure = LocalErasure(self, member.storage, member.folders, self.snapshot_files)
+        self.eraser = Eraser(self, calls, self.peers, self.features, local_erasure)
 
     def _make_storage(self, member: OpenMember) -> None:
         self.housekeeper = Housekeeper(member.store, self.compactor, self.config.snapshot_count)
@@ -250,7 +251,7 @@ class KvServer:
             round_trip=lambda: self.node.round_trip,
         )
         if bootstraps_with_features and not self.store.seen:  # no request has been applied yet
-            batcher.first_request = self.features.first_request
+            batcher.first_request = self.features.first_level.poll_request
         self._rollback = RollbackGuard(self, self.peers, self.identity)
         if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
             batcher.may_begin = self._rollback.check_before_first_proposal
@@ -283,9 +284,9 @@ class KvServer:
         self.node.on_change.append(self._changed)
         self.node.on_fitness.append(self._fitness_checked)
         self.node.on_configuration.append(self.peers.on_configuration)
-        self.node.on_removed.append(self.peers.removed)
-        self.transport.check_peer = self.peers.check
-        self.transport.on_refused = self.peers.refused
+        self.node.on_removed.append(self.peers.rejections.on_removed)
+        self.transport.check_peer = self.peers.rejections.reason_to_reject
+        self.transport.on_refused = self.peers.rejections.on_refused
 
     def _peer_calls(self) -> LeaderCalls:
         calls = GrpcLeaderCalls(self, self.transport, lambda member: self.peers.urls_of(member))  # noqa: PLW0108 -- made later
@@ -369,8 +370,8 @@ class KvServer:
 
     @property
     def is_learner(self) -> bool:
-        # Use `peers.member`, because `peers.own` is None until this member has applied its own addition.
-        own = self.peers.member(self.member_id)
+        # Use `peers.known_member`, because `peers.own` is None until this member has applied its own addition.
+        own = self.peers.known_member(self.member_id)
         return own is not None and own.is_learner
 
     @property
@@ -383,7 +384,7 @@ class KvServer:
         if not self.leads:
             raise NOT_LEADER.fresh()
         if to == self.member_id:
-            self.peers.chosen_term = self.node.term
+            self.peers.views.chosen_term = self.node.term
             return
         if to not in [voter.id for voter in self.peers.voters()]:
             raise BAD_LEADER_TRANSFEREE.fresh()
@@ -391,8 +392,8 @@ class KvServer:
             raise TIMEOUT.fresh()
         if self.leader_id != to:
             raise LEADER_CHANGED.fresh()
-        self.peers.chosen_term = self.node.term
-        await self.peers.exchange(to)  # pass `chosen_term` on now, since the operator may stop this member next
+        self.peers.views.chosen_term = self.node.term
+        await self.peers.views.exchange(to)  # pass `chosen_term` on now, since the operator may stop this member next
 
     # Starting and stopping
 
@@ -420,7 +421,7 @@ class KvServer:
         self._spawn(self.peers.run())
         self._spawn(self.failure_detector.run())
         self._spawn(self.versions.run())
-        self._spawn(self.features.run())
+        self._spawn(self.features.run_reminders())
         self._spawn(self.autopilot.run())
         self._spawn(self.clocks.run())
 
@@ -436,8 +437,8 @@ class KvServer:
         self._spawn(self.housekeeper.run_compaction())
         for job in self.space.all():
             self._spawn(runner.run(self, job))
-        self._spawn(self.eraser.run_rows(self.hub))
-        self._spawn(self.eraser.run_files(self.compactor, self.shipper))
+        self._spawn(self.eraser.local.run_rows(self.hub))
+        self._spawn(self.eraser.local.run_files(self.compactor, self.shipper))
 
     async def hand_over(self) -> None:
         """Prepare to stop: if this member leads, hand leadership to another one that can be reached."""
@@ -529,7 +530,7 @@ class KvServer:
         self.clocks.refresh()
         self.versions.refresh()
         self.alarms.refresh()  # must come after `versions.refresh`, since it reads the version
-        self.eraser.refresh()
+        self.eraser.local.refresh()
 
     @property
     def watched(self) -> bool:

@@ -96,7 +96,7 @@ def test_stopping_leader_skips_a_preferred_member_that_was_just_removed(tmp_path
         await asyncio.sleep(6)
         await until(lambda: "if it keeps up" in plan_for(preferred, leader))
         removal = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=preferred.id))
-        await leader.spawn(leader.server.membership.make(removal))
+        await leader.spawn(leader.server.membership.execute_on_leader(removal))
         await leader.spawn(leader.server.hand_over())
         assert not leader.leads
 

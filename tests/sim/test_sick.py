@@ -33,13 +33,13 @@ def test_scenario(name: str) -> None:
 def test_stale_plan_promotes_nobody_after_a_voter_and_the_learner_have_frozen(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, learner: Member) -> None:
         membership = leader.server.membership
-        await until(lambda: learner.server.published.is_set() and leader.server.peers.answers(learner.id))
-        await leader.spawn(membership.demote(learner.id, {member.id: True for member in world.members}))
+        await until(lambda: learner.server.published.is_set() and leader.server.peers.is_connected(learner.id))
+        await leader.spawn(membership.roles.demote(learner.id, {member.id: True for member in world.members}))
         await asyncio.sleep(1)
         learner.process.pause()
         next(member for member in world.members if member not in (leader, learner)).process.pause()
         with pytest.raises(KvError, match="does not respond"):
-            await asyncio.wait_for(leader.spawn(membership.promote(learner.id)), 30)
+            await asyncio.wait_for(leader.spawn(membership.roles.promote(learner.id)), 30)
         await asyncio.sleep(3)
         assert leader.leads
 

@@ -46,7 +46,7 @@ from kvstore.server.data.start_checks import check_empty, check_no_restore, chec
 from kvstore.server.members.auto_join import ServerFactory, join
 from kvstore.server.members.bootstrap import agree_on_members
 from kvstore.server.members.leader_calls import ChannelFactory
-from kvstore.server.members.peers import ReportedMembers
+from kvstore.server.members.member_lists import ReportedMembers
 from kvstore.server.members.srv_records import with_discovered_peers
 from kvstore.server.members.static_join import Joining, JoinRefused, ask_to_join, other_peer_urls, query_member_list
 from kvstore.settings.config import ServerConfig
@@ -72,7 +72,7 @@ class _Start:
 
     @property
     def first_members(self) -> list[Member]:
-        return first_members(self.config) if self.joining is None else self.joining.first
+        return first_members(self.config) if self.joining is None else self.joining.initial_members
 
 
 async def open_member(

@@ -17,7 +17,7 @@ from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.server.data.folders import RECOVERY, StateFolders
 from kvstore.server.data.identity import Identity, write_identity
 from kvstore.server.data.layout import FEATURES_FILE, LOG_DIRECTORY, BootstrapError
-from kvstore.server.members.peers import ReportedMembers, configuration_of
+from kvstore.server.members.member_lists import ReportedMembers, configuration_of
 from kvstore.state.cluster import versions
 from kvstore.state.cluster.members import ClusterTable, Member
 from kvstore.version import ETCD_VERSION

@@ -23,7 +23,8 @@ from typing import final
 from kvstore.common.fsync import sync_directory, write_synced
 from kvstore.server.data.identity import Identity, write_identity
 from kvstore.server.data.layout import LOST_ENTRIES_FILE
-from kvstore.server.members.peers import Peers, endpoints_of
+from kvstore.server.members.peers import Peers
+from kvstore.server.members.rejections import endpoints_of
 from kvstore.server.replica import Replica
 from raft.errors import LostEntries
 

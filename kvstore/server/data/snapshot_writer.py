@@ -20,7 +20,7 @@ import structlog
 from kvstore.common.fsync import sync_directory, sync_file
 from kvstore.mvcc.store import MvccStore, StoreError, StoreOptions
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.members.peers import configuration_of
+from kvstore.server.members.member_lists import configuration_of
 from kvstore.state.cluster.members import ClusterTable
 from raft.snapshot import (
     SnapshotFailed,

@@ -27,7 +27,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.snapshot_reader import FileKey, FolderReader
 from kvstore.server.data.snapshot_writer import FolderWriter
-from kvstore.server.members.peers import configuration_of
+from kvstore.server.members.member_lists import configuration_of
 from raft.snapshot import ReceivedSnapshot
 from raft.types import Index, SnapshotMeta
 

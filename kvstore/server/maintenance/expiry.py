@@ -20,107 +20,132 @@ from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from kvstore.state.expiry import EXPIRED_KEYS_MAX
 
-SECOND: Final = 1_000_000_000
-POLL_SECONDS: Final = 0.1
-# Minimum time between proposals when there is no backlog, so that one log entry can delete several keys.
-GATHER_SECONDS: Final = 0.02
-REFUSED_SECONDS: Final = 1.0  # the pause after a failed proposal
-BUSY_KEYS: Final = 48  # keys per proposal under load; deleting them delays each write in flight by 0.5 ms
-# The time between proposals under load. It is long enough that most log entries contain no deletion, and so can be
-# applied on the fast path.
-BUSY_SECONDS: Final = 0.02
-IDLE_KEYS: Final = 128  # keys per proposal on an idle cluster
-IDLE_SECONDS: Final = 0.1  # the cluster counts as idle after this long without another request
-BATCH_SECONDS: Final = 0.004  # minimum time between proposals on an idle cluster
+NS_PER_SECOND: Final = 1_000_000_000
 
-SWEEP_KEYS: Final = 128
-SWEEP_BYTES: Final = 64 << 10
-SWEEP_SECONDS: Final = 0.1  # the pause between two steps of a sweep for cancelled TTLs
-SWEEP_REST_SECONDS: Final = 60.0  # the pause between two sweeps
-# A sweep skips TTLs that are due sooner than this, since their rows are removed at the deadline anyway.
-SWEEP_AFTER_NS: Final = 600 * SECOND
+# All durations below are in seconds.
+WAIT_MIN: Final = 0.02  # the shortest wait for the next deadline, so that one log entry can delete several keys
+WAIT_MAX: Final = 0.1  # the longest wait, since a new TTL may be due earlier
+RETRY_DELAY: Final = 1.0  # the pause after a failed proposal
+
+# While expired keys are left, a proposal for *_KEYS of them is made every *_INTERVAL.
+BUSY_KEYS: Final = 48  # deleting them delays each write in flight by 0.5 ms
+BUSY_INTERVAL: Final = 0.02  # long enough that most log entries have no deletion, and are applied on the fast path
+IDLE_KEYS: Final = 128
+IDLE_INTERVAL: Final = 0.004
+IDLE_AFTER: Final = 0.1  # the cluster counts as idle after this long without another request
+
+# A sweep looks for cancelled TTLs in small steps.
+SWEEP_INTERVAL: Final = 60.0
+SWEEP_KEYS: Final = 128  # the most keys that one step reads
+SWEEP_BYTES: Final = 64 << 10  # the most bytes that one step reads
+SWEEP_STEP_INTERVAL: Final = 0.1
+SWEEP_FAST_STEP_INTERVAL: Final = 0.02  # after a step that has found many cancelled TTLs
+SWEEP_HORIZON: Final = 600  # TTLs that are due sooner are skipped, since their rows are removed at the deadline anyway
+
+
+@final
+class _Load:
+    """Notices whether other requests are applied between two proposals of deletions."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._requests_applied = 0  # as of the last sample
+        self._busy_at = 0.0  # when another request was last noticed
+
+    def sample(self, now: float) -> None:
+        """Call this once before each proposal."""
+        # `seen` has the sequence number of each member's last applied request, so the sum grows with every request.
+        requests_applied = sum([sequence for _, sequence in self._replica.store.seen.values()])
+        is_only_own_proposal = requests_applied == self._requests_applied + 1
+        if not is_only_own_proposal:
+            self._busy_at = now
+        self._requests_applied = requests_applied
+
+    def is_busy(self, now: float) -> bool:
+        return now < self._busy_at + IDLE_AFTER
 
 
 @final
 class KeyExpiry:
+    """Every member runs `run` and `run_sweeps`, but they act only while it leads."""
+
     def __init__(self, replica: Replica, knows_time: Callable[[], bool]) -> None:
+        """knows_time: returns False until a leader that has just started has learnt the cluster's time."""
         self._replica = replica
         self._store = replica.store
         self._knows_time = knows_time
-        # Counters as of the last proposal: TTLs created, and requests applied.
-        self._ttls_created = self._requests_applied = 0
-        self._busy_at = 0.0  # when another request was last noticed
+        self._load = _Load(replica)
+        self._ttls_created = 0  # the store's count of created TTLs, as of the last proposal
 
     def _is_in_charge(self) -> bool:
         return self._store.deadlines.is_used and self._replica.leads and self._knows_time()
-
-    def _seconds_until_due(self) -> float:
-        if not self._is_in_charge():
-            return POLL_SECONDS
-        now = self._replica.log_time()
-        return min((self._store.deadlines.earliest(now) - now) / SECOND, POLL_SECONDS)
-
-    async def run(self) -> None:
-        while True:
-            wait = self._seconds_until_due()
-            if wait <= 0:
-                await self._delete_due()
-            await asyncio.sleep(max(wait, GATHER_SECONDS))
-
-    async def _delete_due(self) -> None:
-        store = self._store
-        now = self._replica.now
-        self._ttls_created = store.deadlines.created
-        while self._is_in_charge():
-            began = now()
-            if not await self._propose(KeysExpiry(limit=self._next_limit())):
-                return
-            if store.deadlines.earliest(store.last_entry_time) > store.last_entry_time:
-                return  # no expired key is left
-            interval = BUSY_SECONDS if self._is_busy(began) else BATCH_SECONDS
-            await asyncio.sleep(max(began + interval - now(), 0))
-
-    def _is_busy(self, now: float) -> bool:
-        return now < self._busy_at + IDLE_SECONDS
-
-    def _next_limit(self) -> int:
-        """Note the load since the last proposal, and return how many keys the next one may delete."""
-        now = self._replica.now()
-        created = self._store.deadlines.created
-        # `seen` has the sequence number of each member's last applied request, so the sum grows with every request.
-        requests = sum([sequence for _, sequence in self._store.seen.values()])
-        if requests != self._requests_applied + 1:  # a request other than our own last proposal was applied
-            self._busy_at = now
-
-        keys = BUSY_KEYS if self._is_busy(now) else IDLE_KEYS
-        keys += max(created - self._ttls_created, 0)
-        self._requests_applied = requests
-        self._ttls_created = created
-        return min(keys, EXPIRED_KEYS_MAX)
 
     async def _propose(self, request: KeysExpiry) -> bool:
         """Propose deletions, and return whether they were applied. If not, a later round finds the rows again."""
         try:
             await self._replica.propose_one(Op.KEYS_EXPIRY, request.SerializeToString())
         except KvError:
-            await asyncio.sleep(REFUSED_SECONDS)
+            await asyncio.sleep(RETRY_DELAY)
             return False
         return True
 
+    # Expired keys
+
+    async def run(self) -> None:
+        while True:
+            wait = self._seconds_until_due()
+            if wait <= 0:
+                await self._delete_due()
+            await asyncio.sleep(max(wait, WAIT_MIN))
+
+    def _seconds_until_due(self) -> float:
+        if not self._is_in_charge():
+            return WAIT_MAX
+        log_time_ns = self._replica.log_time()
+        deadline_ns = self._store.deadlines.earliest(log_time_ns)
+        return min((deadline_ns - log_time_ns) / NS_PER_SECOND, WAIT_MAX)
+
+    async def _delete_due(self) -> None:
+        self._ttls_created = self._store.deadlines.created
+        while self._is_in_charge():
+            proposed_at = self._replica.now()
+            is_applied = await self._propose(KeysExpiry(limit=self._next_limit()))
+            if not is_applied or not self._has_expired_keys():
+                return
+            interval = BUSY_INTERVAL if self._load.is_busy(proposed_at) else IDLE_INTERVAL
+            await asyncio.sleep(max(proposed_at + interval - self._replica.now(), 0))
+
+    def _has_expired_keys(self) -> bool:
+        entry_time_ns = self._store.last_entry_time
+        deadline_ns = self._store.deadlines.earliest(entry_time_ns)
+        return deadline_ns <= entry_time_ns
+
+    def _next_limit(self) -> int:
+        """Return how many keys the next proposal may delete. Call this once for each proposal."""
+        now = self._replica.now()
+        self._load.sample(now)
+        keys = BUSY_KEYS if self._load.is_busy(now) else IDLE_KEYS
+
+        new_ttls = max(self._store.deadlines.created - self._ttls_created, 0)
+        self._ttls_created = self._store.deadlines.created
+        return min(keys + new_ttls, EXPIRED_KEYS_MAX)
+
+    # Cancelled TTLs
+
     async def run_sweeps(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_REST_SECONDS)
+            await asyncio.sleep(SWEEP_INTERVAL)
             await self.sweep()
 
     async def sweep(self) -> None:
         """Remove the rows of cancelled TTLs with distant deadlines. They would count towards the quota until then."""
-        next_row = deadline_row(self._replica.log_time() + SWEEP_AFTER_NS)
+        next_row = deadline_row(self._replica.log_time() + SWEEP_HORIZON * NS_PER_SECOND)
         while next_row and self._is_in_charge():
             cancelled, next_row = self._find_cancelled(next_row)
             if cancelled:
                 await self._propose(KeysExpiry(limit=len(cancelled), cancelled=cancelled))
             has_many = len(cancelled) > SWEEP_KEYS // 2
-            await asyncio.sleep(GATHER_SECONDS if has_many else SWEEP_SECONDS)
+            await asyncio.sleep(SWEEP_FAST_STEP_INTERVAL if has_many else SWEEP_STEP_INTERVAL)
 
     def _find_cancelled(self, first: bytes) -> tuple[list[bytes], bytes]:
         """Scan some deadline rows, starting at the row `first`.

@@ -23,8 +23,8 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import NO_LEADER, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.command_pb2 import Invitation
 from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
-from kvstore.server.members.features import supported_level
 from kvstore.server.members.leader_calls import JOIN, LeaderCalls, ask_members, parse_request
+from kvstore.server.members.member_views import supported_level
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -81,7 +81,7 @@ class Admission:
         try:
             for url in urls:
                 await self._call_back(url, request.ticket)
-            member_id = await self._membership.admit(urls, request.token)
+            member_id = await self._membership.joins.admit(urls, request.token)
         finally:
             self._waiting -= 1
         log.info("admitted a new member", name=request.name, member=f"{member_id:x}", peer_urls=urls)

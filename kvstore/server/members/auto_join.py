@@ -22,7 +22,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import Founder, JoinRequest, JoinResponse, MemberView
 from kvstore.rpc import peer_calls
 from kvstore.server.members.leader_calls import JOIN, MEMBERS, SERVICE, ChannelFactory, ask_members, ask_peer
-from kvstore.server.members.peers import ReportedMembers
+from kvstore.server.members.member_lists import ReportedMembers
 from kvstore.server.members.static_join import Joining, JoinRefused, other_peer_urls
 from kvstore.settings.config import ServerConfig
 from raft.transport.grpc import SERVER_OPTIONS, address_of

@@ -10,9 +10,9 @@ from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.members.autopilot import Autopilot, ObservedMember, Plan
 from kvstore.server.members.failure_detector import FailureDetector
-from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.leader_priority import LeaderPriority
+from kvstore.server.members.member_views import query_members
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -52,7 +52,7 @@ class AutopilotLoop:
         # Read the current voters, because a preferred member may have been removed since the last poll.
         voters = self._replica.node.status().configuration.voters
         for member in self._priority.preferred:
-            if member in voters and self._peers.answers(member):
+            if member in voters and self._peers.is_connected(member):
                 return member
         return NO_NODE
 
@@ -93,7 +93,7 @@ class AutopilotLoop:
 
     def _members_to_query(self, members: list[Member], voter_target: int) -> list[int]:
         """Learners are always queried. Voters are queried only if one of them may be demoted or made the leader."""
-        has_priorities = any(self._peers.priority_of(member.id) for member in members)
+        has_priorities = any(self._peers.views.priority_of(member.id) for member in members)
         if not voter_target and not has_priorities:
             members = [member for member in members if member.is_learner]
         started = [member.id for member in members if member.name]  # a member gets its name at its first start
@@ -104,15 +104,15 @@ class AutopilotLoop:
         peers = self._peers
         unfit_reason = self._why_unfit(member.id, view)
         if view is None:
-            view = MemberView(leader_priority=peers.priority_of(member.id), chosen_term=peers.chosen_term)
+            view = MemberView(leader_priority=peers.views.priority_of(member.id), chosen_term=peers.views.chosen_term)
         return ObservedMember(
             id=member.id,
             name=peers.name_of(member.id),
             is_learner=member.is_learner,
             leads=member.id == self._replica.member_id,
-            is_connected=peers.answers(member.id),
+            is_connected=peers.is_connected(member.id),
             is_reached_by_any=self._failure_detector.is_reached(member.id),
-            zone=peers.zone_of(member.id),
+            zone=peers.views.zone_of(member.id),
             match_index=match_index,
             vote_after=view.vote_after_ms / 1000,
             serves_as_learner=view.learner_forwards,
@@ -167,10 +167,10 @@ class AutopilotLoop:
         try:
             with recording(action, request=request):
                 if plan.demote:
-                    await self._membership.demote(plan.member, voters)
+                    await self._membership.roles.demote(plan.member, voters)
                 elif plan.replaces:
-                    await self._membership.replace(plan.replaces, plan.member)
+                    await self._membership.roles.replace(plan.replaces, plan.member)
                 else:
-                    await self._membership.promote(plan.member)
+                    await self._membership.roles.promote(plan.member)
         except KvError as error:
             log.info("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)

@@ -42,7 +42,7 @@ class FailureDetector:
 
     def is_reached(self, member: int) -> bool:
         """Whether this member or any other reaches `member`."""
-        if self._peers.answers(member):
+        if self._peers.is_connected(member):
             return True
         record = self._gossip.records.get(member)
         if record is None or record.incarnation == 0:  # no member has ever heard from it

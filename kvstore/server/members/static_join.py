@@ -1,12 +1,15 @@
 """Joins a running cluster with --initial-cluster-state=existing and an empty data directory.
 
 The member has already been added (`kvctl member add`), so the cluster knows its peer URLs and has assigned it an ID. It
-requests the member list from the other members of --initial-cluster and finds itself by its peer URLs. From the
-response it takes its own ID, the cluster ID, and the initial rows of every store of this cluster. Then it starts with
-an empty log, and the leader sends it the rest.
+queries the other members of --initial-cluster for their *views*, which hold their member lists, and finds itself by its
+peer URLs. From the newest view it takes its own ID, the cluster ID, and the rows that every store of this cluster began
+with. Then it starts with an empty log, and the leader sends it the rest.
 
-If the list says that this member has started before, it has lost its data directory. It must not return under the same
+If the view says that this member has started before, it has lost its data directory. It must not return under the same
 ID, because it has lost its votes and the entries that it acknowledged.
+
+A member that restarts before it has caught up, or that repairs its store, has its ID already. It only needs the others'
+addresses, and gets them from `query_member_list`.
 """
 
 import asyncio
@@ -22,7 +25,8 @@ from kvstore.errors import KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members.leader_calls import ChannelFactory, ask_members
-from kvstore.server.members.peers import ReportedMembers, endpoints_of, lost_data
+from kvstore.server.members.member_lists import ReportedMembers, check_view
+from kvstore.server.members.rejections import endpoints_of, lost_data
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import Member
 
@@ -42,14 +46,14 @@ class Joining:
 
     cluster_id: int
     member_id: int
-    first: list[Member]  # the members that the cluster began with
-    has_history: bool  # whether the cluster was bootstrapped with a history row (ClusterTable.bootstrap)
-    reported: ReportedMembers
+    initial_members: list[Member]  # the members that the cluster began with
+    has_history: bool  # whether the stores began with the row schema.HISTORY, which older releases did not write
+    reported: ReportedMembers  # the current members, whose addresses this member needs until it has caught up
 
     @classmethod
     def of(cls, view: MemberView, member_id: int) -> Self:
-        first = [Member.of(member) for member in view.first]
-        return cls(view.cluster_id, member_id, first, view.has_history_state, ReportedMembers(view))
+        initial_members = [Member.of(member) for member in view.first]
+        return cls(view.cluster_id, member_id, initial_members, view.has_history_state, ReportedMembers(view))
 
 
 async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> Joining:
@@ -73,14 +77,14 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
 
 
 async def query_member_list(
-    config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory, more: Iterable[str] = ()
+    config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory, extra_urls: Iterable[str] = ()
 ) -> ReportedMembers | None:
-    """Query the members in --initial-cluster or --join, and the URLs in `more`, for their member lists.
+    """Query the members in --initial-cluster or --join, and those at `extra_urls`, for their member lists.
 
     Returns the newest list, or None if no member responds.
     """
-    more = [url for url in more if url not in config.initial_advertise_peer_urls]
-    urls = list(dict.fromkeys([*other_peer_urls(config), *more]))  # without duplicates
+    extra_urls = [url for url in extra_urls if url not in config.initial_advertise_peer_urls]
+    urls = list(dict.fromkeys([*other_peer_urls(config), *extra_urls]))  # without duplicates
     views = await _query_views(urls, channel_factory)
     views = [view for view in views if view.cluster_id == cluster_id]
     if not views:
@@ -99,20 +103,19 @@ def other_peer_urls(config: ServerConfig) -> list[str]:
 
 async def _query_views(urls: list[str], channel_factory: ChannelFactory) -> list[MemberView]:
     """Return the valid views of the members that respond at these URLs."""
-
-    async def view_at(url: str) -> MemberView | None:
-        try:
-            view = MemberView.FromString(await ask_members(url, RESPONSE_SECONDS, channel_factory))
-            ReportedMembers(view)  # raises ValueError for an invalid view, which does not count as a response
-            if not view.cluster_id:
-                return None  # that process is itself waiting to join
-        except (KvError, DecodeError, ValueError) as error:
-            log.debug("could not query the member list", url=url, reason=str(error))
-            return None
-        return view
-
-    views = await asyncio.gather(*[view_at(url) for url in urls])
+    views = await asyncio.gather(*[_query_view(url, channel_factory) for url in urls])
     return [view for view in views if view is not None]
+
+
+async def _query_view(url: str, channel_factory: ChannelFactory) -> MemberView | None:
+    try:
+        view = MemberView.FromString(await ask_members(url, RESPONSE_SECONDS, channel_factory))
+        check_view(view)
+    except (KvError, DecodeError, ValueError) as error:
+        log.debug("could not query the member list", url=url, reason=str(error))
+        return None
+    is_waiting_to_join = not view.cluster_id
+    return None if is_waiting_to_join else view
 
 
 def _find_own_member(config: ServerConfig, views: list[MemberView]) -> Joining:

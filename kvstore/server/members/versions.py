@@ -1,13 +1,13 @@
 """etcd's cluster version, which is the lowest etcd version of any member, and etcd's downgrade procedure.
 
-    every 5 s, and after any relevant change: the leader queries all started members --> the lowest --> the log
+Every 5 s, and after any relevant change, the leader queries all started members and proposes their lowest version.
 
 Nothing is decided while a member is unreachable, because its version is unknown. During a downgrade the cluster version
 changes to the target at once, so that older members can read what is written from then on. The downgrade is complete
 when all members run the target version (as in etcd 3.6). Features that etcd lacks are gated in features.py.
 
 A member does not start if the cluster version is above its own. So that an upgrade can be rolled back, a cluster goes
-beyond ROLLBACK_VERSION only if it is created at the newest feature level, or if an operator asks for it.
+beyond ROLLBACK_VERSION only if it is created at NO_ROLLBACK_LEVEL or above, or if an operator asks for it.
 """
 
 import asyncio
@@ -20,20 +20,20 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import ClusterVersion
 from kvstore.pb.rpc_pb2 import DowngradeInfo, DowngradeRequest, DowngradeResponse
 from kvstore.server.background import is_set_within
-from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
+from kvstore.state.cluster.versions import Minor as MajorMinor
 from kvstore.state.cluster.versions import (
-    Minor,
     Versions,
     check_downgrade,
     downgrade_body,
-    long,
     may_become,
     parse_minor,
     read_versions,
 )
+from kvstore.state.cluster.versions import long as format_version
 from kvstore.state.command import Op
 from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
 
@@ -41,8 +41,10 @@ log = structlog.get_logger(__name__)
 
 POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2  # the poll interval until the cluster has a version
-OWN: Final = parse_minor(ETCD_VERSION) or (0, 0)  # this build's (major, minor); the constant always parses
+OWN_VERSION: Final = parse_minor(ETCD_VERSION) or (0, 0)  # this build's (major, minor); the constant always parses
 ROLLBACK_VERSION: Final = (3, 6)  # the etcd version that earlier builds of kvstore report
+# The builds that report ROLLBACK_VERSION lack this feature level, so a cluster that has it cannot return to them.
+NO_ROLLBACK_LEVEL: Final = schema.LEVEL_TASK_INDEX
 
 
 @final
@@ -55,17 +57,16 @@ class ClusterVersions:
         self._peers = peers
         self._changed = asyncio.Event()
         self._decided = asyncio.Event()
-        self._limit = ROLLBACK_VERSION  # an existing cluster's version rises automatically only up to this limit
+        self._before_downgrade: MajorMinor = (0, 0)  # the highest version from which this process has seen a downgrade
         self.state: Versions  # `cluster` is None until it is decided, and `target` is None except in a downgrade
         self.refresh()
 
     def refresh(self) -> None:
         """Reread the version. Call it when the version or the members may have changed."""
         self.state = read_versions(self._replica.store.get)
-        # During a downgrade, set the limit one version above the target, so that cancelling restores the version.
         if self.state.target is not None:
             major, minor = self.state.target
-            self._limit = max(self._limit, (major, minor + 1))
+            self._before_downgrade = max(self._before_downgrade, (major, minor + 1))
         if self.state.cluster is not None:
             self._decided.set()
         self._changed.set()
@@ -76,13 +77,13 @@ class ClusterVersions:
     @property
     def cluster(self) -> str:
         """The cluster version. Until it is decided, this is the most likely version, because some clients parse it."""
-        return CLUSTER_VERSION if self.state.cluster is None else long(self.state.cluster)
+        return CLUSTER_VERSION if self.state.cluster is None else format_version(self.state.cluster)
 
     @property
     def downgrade_info(self) -> DowngradeInfo:
         if self.state.target is None:
             return DowngradeInfo(enabled=False)
-        return DowngradeInfo(enabled=True, targetVersion=long(self.state.target))
+        return DowngradeInfo(enabled=True, targetVersion=format_version(self.state.target))
 
     async def wait_decided(self) -> None:
         """Wait until the cluster has a version. Raises KvError.
@@ -91,6 +92,8 @@ class ClusterVersions:
         """
         if not await is_set_within(self._decided, self._replica.config.request_timeout):
             raise NOT_CAPABLE.fresh()
+
+    # Downgrades
 
     async def downgrade(self, request: DowngradeRequest) -> DowngradeResponse:
         """Serve the Downgrade RPC, and return the response without its header. Raises KvError."""
@@ -114,56 +117,66 @@ class ClusterVersions:
         log.info("downgrade", action=DowngradeRequest.DowngradeAction.Name(request.action), version=request.version)
         return DowngradeResponse.FromString(result.body)
 
-    async def advance(self, limit: Minor = OWN) -> None:
-        """Raise the cluster version as far as `limit` and the members' versions allow. Failures are only logged."""
-        try:
-            await self._decide(limit)
-        except KvError as error:
-            log.debug("could not change the cluster version", reason=error.message)
-
-    # While this member leads
+    # Following the members' versions
 
     async def run(self) -> None:
         while True:
             self._changed.clear()
-            await self.poll()
+            await self.advance_if_leading()
             undecided = self.state.cluster is None
             await is_set_within(self._changed, RETRY_SECONDS if undecided else POLL_SECONDS)
 
-    async def poll(self) -> None:
-        store = self._replica.store
-        # Wait until a request has been applied, because the first one decides a new cluster's feature level.
-        if self._replica.leads and store.seen:
-            is_new = self.state.cluster is None and store.feature_level >= schema.LEVEL_TASK_INDEX
-            await self.advance(OWN if is_new else self._limit)
+    async def advance_if_leading(self) -> None:
+        # The first request decides a new cluster's feature level, on which the limit depends.
+        has_applied_requests = bool(self._replica.store.seen)
+        if self._replica.leads and has_applied_requests:
+            await self.advance(self._automatic_limit())
 
-    async def _decide(self, limit: Minor) -> None:
-        """Propose the version that the members allow, and end a downgrade once all of them run its target."""
-        versions = await self._query_versions()
-        if versions is None:
-            return
+    def _automatic_limit(self) -> MajorMinor:
+        """Return the highest version that the cluster may get without an operator's request."""
+        is_new_cluster = self.state.cluster is None
+        if is_new_cluster and self._replica.store.feature_level >= NO_ROLLBACK_LEVEL:
+            return OWN_VERSION
+        return max(ROLLBACK_VERSION, self._before_downgrade)  # so cancelling a downgrade restores the version
 
-        state = self.state
-        version = min(*versions, limit) if state.target is None else state.target
-        if may_become(state, version):
-            request = ClusterVersion(version=long(version))
+    async def advance(self, limit: MajorMinor = OWN_VERSION) -> None:
+        """Raise the cluster version as far as `limit` and the members allow, or carry on with a downgrade.
+
+        An operator's request uses the default limit. Failures are only logged.
+        """
+        try:
+            versions = await self._query_versions()
+            if versions is None:
+                return
+            if self.state.target is None:
+                await self._propose_version(min(*versions, limit))
+            else:
+                await self._continue_downgrade(self.state.target, versions)
+        except KvError as error:
+            log.debug("could not change the cluster version", reason=error.message)
+
+    async def _propose_version(self, version: MajorMinor) -> None:
+        if may_become(self.state, version):
+            request = ClusterVersion(version=format_version(version))
             await self._replica.propose_one(Op.CLUSTER_VERSION, request.SerializeToString())
-            log.info("cluster version", version=long(version))
+            log.info("cluster version", version=format_version(version))
 
-        if state.target is not None and set(versions) == {state.target}:
-            cancellation = DowngradeRequest(action=DowngradeRequest.CANCEL)
+    async def _continue_downgrade(self, target: MajorMinor, member_versions: list[MajorMinor]) -> None:
+        await self._propose_version(target)
+        if set(member_versions) == {target}:
+            cancellation = DowngradeRequest(action=DowngradeRequest.CANCEL)  # etcd ends a downgrade this way too
             await self._replica.propose_one(Op.DOWNGRADE, cancellation.SerializeToString())
-            log.info("downgrade complete", version=long(state.target))
+            log.info("downgrade complete", version=format_version(target))
 
-    async def _query_versions(self) -> list[Minor] | None:
+    async def _query_versions(self) -> list[MajorMinor] | None:
         """Return the versions of all members that have ever started, or None if one of them does not report it."""
         peers = self._peers
         others = [member for member in peers.table() if member.id != self._replica.member_id]
         # A member publishes its name at its first start, but may be connected before that.
-        started = [member.id for member in others if member.name or peers.answers(member.id)]
+        started = [member.id for member in others if member.name or peers.is_connected(member.id)]
         views = await query_members(self._calls, peers, started)
 
-        versions = [OWN]
+        versions = [OWN_VERSION]
         for view in views.values():
             if view is None:
                 return None

@@ -1,15 +1,18 @@
 """Opens the places to which a member writes its backups and ships its log.
 
-    settings                        main         local
+The log is shipped to `main`, and backups end up there. The backup job writes each backup to `first_copy` first.
+
+    settings                        main         first_copy
     --backup-url                    the URL      the URL
     --backup-dir                    the folder   the folder
-    --backup-url and --backup-dir   the URL      the folder, which only holds copies
+    --backup-url and --backup-dir   the URL      the folder
 
 A URL may name a folder too. A folder may be on a network share, which leaves an empty mount point when it is missing.
-So each folder has an `Identity`, which recognises the real folder before it is used.
+So each folder has an `Identity`: a marker file in the folder, of which the member keeps a note in its data directory.
 """
 
-from typing import final
+from pathlib import Path
+from typing import NamedTuple
 
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.identity import Identity, has_notes
@@ -17,54 +20,63 @@ from kvstore.mvcc import schema
 from kvstore.server.replica import Replica
 
 
-@final
-class Destinations:
-    def __init__(self, replica: Replica) -> None:
-        config = replica.config
-        self.main: Bucket | None = None  # None if neither setting is given
-        self.main_identity: Identity | None = None  # set if `main` is a folder
-        location = config.backup_url or config.backup_dir
-        if location:
-            self.main = Bucket(location)
-            folder = self.main.folder
-            if folder is not None:
-                identity = Identity(folder, config.data_dir, may_be_used=_may_have_used_folder(replica))
-                self.main = Bucket(location, identity.check)
-                self.main_identity = identity
-
-        self.local: Bucket | None = self.main
-        self.local_identity: Identity | None = None  # set if `local` differs from `main`
-        if config.backup_url and config.backup_dir:
-            # The folder for copies may be a temporary one. So this bucket uses `refresh`, which only records a problem
-            # with the folder, instead of `check`, which would raise an error.
-            self.local_identity = Identity(config.backup_dir, config.data_dir)
-            self.local = Bucket(config.backup_dir, self.local_identity.refresh)
+class Destination(NamedTuple):
+    bucket: Bucket | None = None  # None if neither setting is given
+    identity: Identity | None = None  # None unless the bucket is a folder
 
     @property
-    def main_problem(self) -> str:
-        """Why the main folder is not to be trusted, and what to do, or "" if all is well."""
-        return "" if self.main_identity is None else self.main_identity.problem
+    def problem(self) -> str:
+        """Why the folder is not to be trusted, and what to do, or "" if all is well."""
+        return "" if self.identity is None else self.identity.problem
 
     @property
-    def local_problem(self) -> str:
-        """Like `main_problem`, for the folder of copies."""
-        return "" if self.local_identity is None else self.local_identity.problem
+    def is_unconfirmed(self) -> bool:
+        """Whether the folder lacked the cluster's earlier backups, and so may be only a mount point."""
+        return self.identity is not None and self.identity.is_unconfirmed
 
-    @property
-    def is_main_unconfirmed(self) -> bool:
-        return self.main_identity is not None and self.main_identity.is_unconfirmed
+
+class Destinations(NamedTuple):
+    main: Destination
+    first_copy: Destination  # the same object as `main`, unless both settings are given
+
+
+def open_destinations(replica: Replica) -> Destinations:
+    config = replica.config
+    main = _open_main(replica)
+    if config.backup_url and config.backup_dir:
+        return Destinations(main, first_copy=_open_folder_for_copies(config.backup_dir, config.data_dir))
+    return Destinations(main, first_copy=main)
+
+
+def _open_main(replica: Replica) -> Destination:
+    config = replica.config
+    location = config.backup_url or config.backup_dir
+    if not location:
+        return Destination()
+    unchecked = Bucket(location)
+    if unchecked.folder is None:  # an object store
+        return Destination(unchecked)
+    identity = Identity(unchecked.folder, config.data_dir, may_be_used=_may_have_used_folder(replica))
+    return Destination(Bucket(location, identity.check), identity)
+
+
+def _open_folder_for_copies(folder: Path, data_dir: Path) -> Destination:
+    identity = Identity(folder, data_dir)
+    # This folder may be a temporary one. So `refresh` only records a problem, where `check` would raise an error.
+    return Destination(Bucket(folder, identity.refresh), identity)
 
 
 def _may_have_used_folder(replica: Replica) -> bool:
-    """Whether the cluster may have shipped to the main folder although this member has no record of that.
+    """Whether the cluster may have shipped to the main folder although this member has no note of that.
 
-    That is so at the first start after a restore, or after an upgrade from a release that kept no such records.
+    That is so at the first start after a restore, or after an upgrade from a release that kept no such notes.
     """
     config = replica.config
-    if not replica.cluster.timeline():  # this cluster has not shipped yet, but its predecessor may have
-        is_restored = bool(replica.cluster.lineage())
+    has_shipped = bool(replica.cluster.timeline())  # the name of its shipped log
+    if not has_shipped:
+        is_restored = bool(replica.cluster.lineage())  # its predecessors, which may have shipped
         return is_restored and bool(config.backup_url)  # a restored member's --backup-dir is often on a new machine
     if not config.backup_log_retention:  # shipping is off
         return False
-    is_upgraded = replica.store.feature_level < schema.LEVEL_TASK_INDEX
-    return is_upgraded and not has_notes(config.data_dir)
+    is_from_old_release = replica.store.feature_level < schema.LEVEL_TASK_INDEX
+    return is_from_old_release and not has_notes(config.data_dir)

@@ -11,8 +11,9 @@ opening the directory then resets the log. So a crash leaves either the old clus
 
 import os
 import shutil
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 
@@ -24,17 +25,36 @@ from kvstore.server.data.folders import FolderError, StateFolders
 from kvstore.server.data.identity import Identity, read_identity, write_identity
 from kvstore.server.data.layout import FORCED_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, BootstrapError, take_lock
 from kvstore.server.data.repair import is_marked_corrupt
-from kvstore.server.data.restore import REPEATS, RestoreError
-from kvstore.server.recovery.new_cluster import drop_unfinished, next_lineage
-from kvstore.server.recovery.replay import opened, replay
-from kvstore.server.recovery.rescue import read_tail
+from kvstore.server.data.restore import REPEATS as REVISIONS_REPEAT_TEXT
+from kvstore.server.data.restore import RestoreError
+from kvstore.server.recovery.first_state import drop_unfinished, next_lineage
+from kvstore.server.recovery.log_tail import read_tail
+from kvstore.server.recovery.replay import open_store, replay
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.flags import LOCAL_PEER
 from kvstore.state.cluster.members import ClusterTable, Member, replace_members
 from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
+from raft.types import Entry
 
 log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _StoreCopy:
+    """A copy of the member's store, which becomes the new state."""
+
+    folder: Path
+    unapplied_entries: list[Entry]
+    # The log position of the new state. It is beyond every entry, so that the next start resets the log.
+    index: int
+    term: int
+
+
+class _Outcome(NamedTuple):
+    own: Member
+    former_members: list[Member]
+    revision: int
 
 
 async def force_new_cluster(config: ServerConfig) -> None:
@@ -66,68 +86,40 @@ async def force_new_cluster(config: ServerConfig) -> None:
 
 
 async def _force(config: ServerConfig, identity: Identity) -> None:
-    """Copy the store, replay the rest of the log on the copy, replace its members, and switch to it."""
     path = config.data_dir
-    log_index, log_term = _recover_log(path)
     folders = StateFolders(path)
-    current = folders.open_current()
-    folders.remove_orphans()
-
-    async with opened(current) as store:
-        if not ClusterTable(store).cluster_id:
-            raise RestoreError("its store is gone")
-        tail = read_tail(path, store)  # the log entries that the store has not applied
-        # Right after a snapshot was installed, the log need not match the store, so problems in the log are ignored
-        # then.
-        if tail.problems and folders.installed_index != store.applied_index:
-            raise RestoreError(f"its log is damaged: {tail.problems[0]}")
-        # Choose an index and a term beyond every entry, so that the next start resets the log.
-        index = max(log_index, store.applied_index) + 1
-        term = max(log_term, store.applied_term) + 1
-        shutil.rmtree(folders.state(index), ignore_errors=True)
-        store.engine.freeze(folders.state(index))  # makes the copy
-
-    async with opened(folders.state(index)) as store:
-        await replay(store, [tail.entries])
-        former_members = ClusterTable(store).members()
-        own = _own_member(config, identity, store)
-        if former_members == [own] and not tail.entries:
-            return  # Nothing would change. The next start removes the unused copy of the store.
-        if len(former_members) > 1 and (path / FORCED_FILE).exists():
-            raise BootstrapError(
-                "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
-                f"the flag, or delete {path / FORCED_FILE} if you mean to remove those members"
-            )
-        if voters := ClusterTable(store).voters_wanted():
-            log.warning(f"the number of voters is not kept; set it again with `kvctl member voters {voters}`")
-
-        drop_unfinished(store)
-        group = WriteGroup(store, emit_events=False)
-        replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
-        group.commit(index, term)
-        revision = store.current_revision
+    copy = await _copy_store(path, folders)
+    outcome = await _rewrite_copy(config, identity, copy)
+    if outcome is None:
+        return  # the next start removes the unused copy
 
     sync_directory(path)
     # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
     write_identity(path, replace(identity, joined=True))
-    folders.switch_to(index)
-    _report(path, own, former_members, revision)
+    folders.switch_to(copy.index)
+    _report(path, outcome)
 
 
-def _report(path: Path, own: Member, former_members: list[Member], revision: int) -> None:
-    """Tell the operator what has been done, and what may have been lost."""
-    log.info(
-        "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
-        removed=[member.name or f"{member.id:x}" for member in former_members if member.id != own.id],
-        peer_urls=list(own.peer_urls),
-    )
-    if len(former_members) > 1:
-        log.warning("keep the removed members stopped: a majority of them would continue as a second cluster")
-        log.warning(
-            f"writes that only the removed members had are lost, and {REPEATS.format(revision=revision)}",
-            what_to_do=f"restart all clients, or stop this member and run `kvstore restore --from {path} "
-            "--bump-revision 1000000000 --mark-compacted` (docs/operations/disaster-recovery.md)",
-        )
+async def _copy_store(path: Path, folders: StateFolders) -> _StoreCopy:
+    """Check the log and the store, and copy the store to a folder beside it."""
+    log_index, log_term = _recover_log(path)
+    current_folder = folders.open_current()
+    folders.remove_orphans()
+
+    async with open_store(current_folder) as original:
+        if not ClusterTable(original).cluster_id:
+            raise RestoreError("its store is gone")
+        tail = read_tail(path, original)
+        just_installed_snapshot = folders.installed_index == original.applied_index  # the log need not match it then
+        if tail.problems and not just_installed_snapshot:
+            raise RestoreError(f"its log is damaged: {tail.problems[0]}")
+
+        index = max(log_index, original.applied_index) + 1
+        term = max(log_term, original.applied_term) + 1
+        copy = _StoreCopy(folders.state(index), tail.entries, index, term)
+        shutil.rmtree(copy.folder, ignore_errors=True)
+        original.engine.freeze(copy.folder)  # makes the copy
+        return copy
 
 
 def _recover_log(path: Path) -> tuple[int, int]:
@@ -140,6 +132,26 @@ def _recover_log(path: Path) -> tuple[int, int]:
     return storage.last_index, loaded.hard_state.term
 
 
+async def _rewrite_copy(config: ServerConfig, identity: Identity, copy: _StoreCopy) -> _Outcome | None:
+    """Replay the rest of the log on the copy, and remove the other members. Returns None if nothing would change."""
+    async with open_store(copy.folder) as store:
+        await replay(store, [copy.unapplied_entries])
+        former_members = ClusterTable(store).members()
+        own = _own_member(config, identity, store)
+        if former_members == [own] and not copy.unapplied_entries:
+            return None
+        if len(former_members) > 1:
+            _refuse_repeated_force(config.data_dir)
+        if voters := ClusterTable(store).voters_wanted():
+            log.warning(f"the number of voters is not kept; set it again with `kvctl member voters {voters}`")
+
+        drop_unfinished(store)
+        group = WriteGroup(store, emit_events=False)
+        replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
+        group.commit(copy.index, copy.term)
+        return _Outcome(own, former_members, store.current_revision)
+
+
 def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> Member:
     """Return this member's row for the new cluster: a voter, with the peer URLs of its settings if it has any."""
     table = ClusterTable(store)
@@ -149,3 +161,30 @@ def _own_member(config: ServerConfig, identity: Identity, store: MvccStore) -> M
     urls = config.initial_advertise_peer_urls
     is_given = bool(urls) and urls != (LOCAL_PEER,)  # LOCAL_PEER is the default
     return replace(known, peer_urls=urls if is_given else known.peer_urls, is_learner=False)
+
+
+def _refuse_repeated_force(path: Path) -> None:
+    """Each start with the flag creates FORCED_FILE, and each start without it deletes the file (data/directory.py)."""
+    if (path / FORCED_FILE).exists():
+        raise BootstrapError(
+            "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
+            f"the flag, or delete {path / FORCED_FILE} if you mean to remove those members"
+        )
+
+
+def _report(path: Path, outcome: _Outcome) -> None:
+    """Tell the operator what has been done, and what may have been lost."""
+    own, former_members, revision = outcome
+    log.info(
+        "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
+        removed=[member.name or f"{member.id:x}" for member in former_members if member.id != own.id],
+        peer_urls=list(own.peer_urls),
+    )
+    if len(former_members) > 1:
+        log.warning("keep the removed members stopped: a majority of them would continue as a second cluster")
+        revisions_repeat = REVISIONS_REPEAT_TEXT.format(revision=revision)
+        log.warning(
+            f"writes that only the removed members had are lost, and {revisions_repeat}",
+            what_to_do=f"restart all clients, or stop this member and run `kvstore restore --from {path} "
+            "--bump-revision 1000000000 --mark-compacted` (docs/operations/disaster-recovery.md)",
+        )

@@ -1,8 +1,9 @@
-"""Makes a store the first state of a new cluster, and builds a member's data directory around it.
+"""Builds the data directory of a member of a new cluster from a backup, a shipped log or another data directory.
 
-Everything that clients have stored is kept, and only the members are replaced. No clock or random number affects
-that, so all members that restore the same source get the same state. The cluster's id depends on that state.
-Members that were restored from different states by mistake therefore refuse each other instead of diverging.
+    restored, notes = restore_from(config, backup_source(location, keys, Meter()))
+
+The source creates a store, first_state.py replaces that store's members, and this module adds the member's other files.
+The directory gets its final name only when it is complete.
 """
 
 import asyncio
@@ -14,22 +15,20 @@ from typing import Final, TypeAlias
 from kvstore.backup.complete.archive import Archive
 from kvstore.backup.complete.bucket import open_file
 from kvstore.backup.complete.codec import BackupError
-from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.backup.complete.lineage import Lineage
 from kvstore.backup.etcd.load import Loaded
 from kvstore.common.times import shown_ns
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.identity import first_members
 from kvstore.server.data.restore import Restored, RestoreError, complete_directory, expiry_notes, new_directory
-from kvstore.server.recovery.replay import opened
+from kvstore.server.recovery.first_state import drop_unfinished, write_first_state
+from kvstore.server.recovery.replay import open_store
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import alarms
-from kvstore.state.cluster.members import ClusterTable, cluster_id, replace_members
+from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.tasks.totals import bump_tokens
 
 _CHUNK: Final = 4096  # rows that are read at once
@@ -43,72 +42,10 @@ Source: TypeAlias = Callable[[Path], Awaitable[list[str]]]
 
 @dataclass(frozen=True, slots=True)
 class Meter:
-    """Reports progress in bytes. `begin` gets the total once it is known."""
+    """The callbacks of a progress bar. `begin` gets the total number of bytes, and `advance` those of each step."""
 
     begin: Callable[[int], None] = lambda _: None
     advance: Callable[[int], None] = lambda _: None
-
-
-def restore_from(
-    config: ServerConfig, source: Source, bump: int = 0, left_behind: Lineage | None = None
-) -> tuple[Restored, list[str]]:
-    """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
-
-    bump: raises the revision by this number and compacts all older ones.
-    left_behind: the last position of each timeline that was available for the restore. Raises RestoreError.
-    """
-    try:
-        with new_directory(config.data_dir) as staging_dir:
-            return asyncio.run(_build(config, staging_dir, source, bump, left_behind or Lineage()))
-    except BackupError as error:
-        raise RestoreError(str(error)) from error
-
-
-async def _build(
-    config: ServerConfig, staging_dir: Path, source: Source, bump: int, left_behind: Lineage
-) -> tuple[Restored, list[str]]:
-    folder = staging_dir / "store"
-    notes = await source(folder)
-    members = first_members(config)
-    async with opened(folder) as store:
-        drop_unfinished(store)
-        if voters := ClusterTable(store).voters_wanted():
-            notes.append(f"the number of voters is not restored; set it again with `kvctl member voters {voters}`")
-
-        # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
-        # just replay the log, which lacks the restored data.
-        index = max(store.applied_index, 1)
-        term = max(store.applied_term, 1)
-        state_identity = (
-            ClusterTable(store).cluster_id,
-            index,
-            term,
-            store.current_revision,
-            store.last_entry_time,
-            bump,
-        )
-        cluster = cluster_id([*(member.id for member in members), *state_identity])
-
-        group = WriteGroup(store, emit_events=False)
-        replace_members(group, cluster, members, next_lineage(store, left_behind), is_same_cluster=False)
-        if bump:
-            _bump_revision(group, bump, index, term)
-        group.commit(index, term)
-        has_bumped_tokens = bump_tokens(store, bump)  # the fencing tokens of tasks must not repeat either
-
-        loaded = _summary(store)
-        notes += _alarm_notes(store) + expiry_notes(store)
-
-    folder.rename(StateFolders(staging_dir).state(index))
-    own_id = complete_directory(config, staging_dir, cluster, index, term)
-    return Restored(cluster, own_id, loaded, repeats_tokens=not has_bumped_tokens), notes
-
-
-def next_lineage(store: MvccStore, left_behind: Lineage | None = None) -> str:
-    """Return the encoded lineage for a new cluster created from this store. A lineage lists ancestor timelines."""
-    table = ClusterTable(store)
-    position = Position(store.applied_index, store.applied_term)
-    return Lineage.decode(table.lineage()).branch(table.timeline(), position, left_behind or Lineage()).encode()
 
 
 def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
@@ -130,39 +67,41 @@ def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
     return unpack
 
 
-def drop_unfinished(store: MvccStore) -> None:
-    """Delete the rows above the current revision, which remain if a member stops in the middle of a large write.
+def restore_from(
+    config: ServerConfig, source: Source, bump: int = 0, timeline_ends: Lineage | None = None
+) -> tuple[Restored, list[str]]:
+    """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
 
-    A normal restart applies the entry again and overwrites those rows. A new cluster does not, and would reuse their
-    revision for a different write.
+    bump: raises the revision by this number and compacts all older ones.
+    timeline_ends: where each earlier cluster's shipped log ends now. The store records that, so that a later restore
+        knows that the entries up to there were either restored or discarded on purpose.
+
+    Raises RestoreError.
     """
-    next_revision = store.current_revision + 1
-    # Each change has two rows: its event, which sorts by revision, and its version, which sorts by key.
-    events = store.scan(schema.event_from(next_revision), schema.after(schema.EVENT))
-    while rows := events.rows(_CHUNK):
-        batch = store.engine.batch()
-        for row, event in rows:
-            batch.delete(schema.version_key(event_key(event), *schema.split_event(row)))
-            batch.delete(row)
-        store.write(batch)
-
-    batch = store.engine.batch()
-    for row, _ in store.cluster_rows(schema.record_row(next_revision), schema.after(schema.RECORD)):
-        batch.delete(row)
-    batch.delete_range(schema.ttl_record_row(next_revision), schema.after(schema.TTL_RECORD))
-    store.write(batch)
+    try:
+        with new_directory(config.data_dir) as staging_dir:
+            return asyncio.run(_fill_directory(config, staging_dir, source, bump, timeline_ends or Lineage()))
+    except BackupError as error:
+        raise RestoreError(str(error)) from error
 
 
-def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
-    """Advance the revision by `bump` and compact. Like any compaction, this keeps the history and unread messages."""
-    revision = group.current_revision + bump
-    if revision > schema.RESTORED_REVISION_MAX:
-        raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
-    group.current_revision = revision
-    # Write a history record for the new revision. Without one, all earlier history would count as unknown.
-    record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
-    group.put_record(record.SerializeToString(deterministic=True))
-    group.compact(revision)
+async def _fill_directory(
+    config: ServerConfig, staging_dir: Path, source: Source, bump: int, timeline_ends: Lineage
+) -> tuple[Restored, list[str]]:
+    folder = staging_dir / "store"
+    notes = await source(folder)
+    members = first_members(config)
+    async with open_store(folder) as store:
+        drop_unfinished(store)
+        notes += _voter_notes(store)
+        state = write_first_state(store, members, bump, timeline_ends)
+        has_bumped_tokens = bump_tokens(store, bump)  # like revisions, the fencing tokens of tasks must not repeat
+        summary = _summary(store)
+        notes += _alarm_notes(store) + expiry_notes(store)
+
+    folder.rename(StateFolders(staging_dir).state(state.index))
+    own_id = complete_directory(config, staging_dir, state.cluster_id, state.index, state.term)
+    return Restored(state.cluster_id, own_id, summary, repeats_tokens=not has_bumped_tokens), notes
 
 
 def _summary(store: MvccStore) -> Loaded:
@@ -173,6 +112,13 @@ def _summary(store: MvccStore) -> Loaded:
     leases = len(store.cluster_rows(schema.LEASE, schema.after(schema.LEASE)))
     has_more_keys = keys > COUNTED_MAX
     return Loaded(store.current_revision, store.compact_revision, min(keys, COUNTED_MAX), leases, has_more_keys)
+
+
+def _voter_notes(store: MvccStore) -> list[str]:
+    voters = ClusterTable(store).voters_wanted()
+    if not voters:
+        return []
+    return [f"the number of voters is not restored; set it again with `kvctl member voters {voters}`"]
 
 
 def _alarm_notes(store: MvccStore) -> list[str]:

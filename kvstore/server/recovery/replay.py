@@ -1,6 +1,6 @@
 """Applies log entries to a store outside of a member, with the same applier that members use."""
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from struct import Struct
@@ -32,17 +32,17 @@ class _NoSinks:
 
 
 @asynccontextmanager
-async def opened(folder: Path) -> AsyncIterator[MvccStore]:
+async def open_store(folder: Path) -> AsyncIterator[MvccStore]:
     """Open a store, and make its changes durable if the `with` block succeeds. Raises StoreError."""
     with closing(MvccStore.open(folder)) as store:
         yield store
         await store.flush()
 
 
-async def replay(store: MvccStore, batches: Iterable[list[Entry]]) -> int:
+async def replay(store: MvccStore, batches: Iterable[list[Entry]], until: Callable[[], bool] = lambda: False) -> int:
     """Apply the entries that follow the store's last one, and return their number. Raises RestoreError, StoreError.
 
-    Each batch is applied before the next one is requested.
+    Each batch is applied before the next one is requested. The replay stops after a batch if `until` returns True.
     """
     before = store.applied_index
     applier = Applier(store, member_id=NO_NODE, boot=0, sinks=_NoSinks(), read_configuration=read_configuration)
@@ -60,6 +60,8 @@ async def replay(store: MvccStore, batches: Iterable[list[Entry]]) -> int:
                 f"log entry {index} cannot be applied ({error!r}); "
                 f"`kvstore restore --before-index {index}` restores everything before it"
             ) from error
+        if until():
+            break
     return store.applied_index - before
 
 

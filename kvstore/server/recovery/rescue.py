@@ -12,8 +12,6 @@ import fcntl
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -23,50 +21,38 @@ from kvstore.debug.directory import NotThere, state_directory
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.store import MvccStore, StoreCorrupt
 from kvstore.server.data.folders import CURRENT_FILE
-from kvstore.server.data.layout import LOCK_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, MEMBER_FILE
+from kvstore.server.data.layout import LOCK_FILE, LOST_ENTRIES_FILE, MEMBER_FILE
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
-from kvstore.server.members.peers import configuration_of
+from kvstore.server.members.member_lists import configuration_of
+from kvstore.server.recovery.log_tail import LogTail, read_tail
 from kvstore.server.recovery.new_cluster import Meter, Source
-from kvstore.server.recovery.replay import opened, replay
+from kvstore.server.recovery.replay import open_store, replay
 from kvstore.state.cluster.members import ClusterTable
-from raft.storage.dump import LogImage, read_log
-from raft.storage.record import HEAD_SIZE, RecordType, decode_origin
-from raft.types import INDEX_MAX, Entry
+from raft.types import INDEX_MAX
 
-_CHUNK: Final = 4096
-
-
-@dataclass(slots=True)
-class LogTail:
-    """The consecutive log entries that follow the last entry that the store has applied."""
-
-    entries: list[Entry] = field(default_factory=list)  # all entries that may have been acknowledged
-    commit: int = 0  # the last index that is known to be committed
-    problems: list[str] = field(default_factory=list)
+_CHUNK: Final = 4096  # rows that are read at once
+_ADVICE: Final = "restore from another member's directory or a backup"
 
 
-def is_data_directory(path: Path) -> bool:
-    return (path / MEMBER_FILE).is_file() or (path / CURRENT_FILE).is_file()
+def is_data_directory(data_dir: Path) -> bool:
+    return (data_dir / MEMBER_FILE).is_file() or (data_dir / CURRENT_FILE).is_file()
 
 
-def directory_source(path: Path, meter: Meter, before: int = INDEX_MAX) -> Source:
-    """Return the restore source for a data directory. Entry `before` and all later entries are left out."""
+def directory_source(data_dir: Path, meter: Meter, before_index: int = INDEX_MAX) -> Source:
+    """Return the restore source for a data directory. Entry `before_index` and all later entries are left out."""
 
-    async def rescue(folder: Path) -> list[str]:
-        with _locked(path):
-            _copy_store(path, folder, meter)
+    async def rescue(copy_dir: Path) -> list[str]:
+        with _locked(data_dir):
+            _copy_store(data_dir, copy_dir, meter)
             try:
-                async with opened(folder) as store:
-                    _check_store(path, store, before)
-                    return await _catch_up(path, store, before)
+                async with open_store(copy_dir) as store:
+                    _check_store(data_dir, store, before_index)
+                    return await _replay_log(data_dir, store, before_index)
             except StoreCorrupt as error:
-                # Remove the path of our temporary copy from the message, since the operator knows only the original
-                # store.
-                cause = _cause_of(error).replace(f"{folder}/", "")
-                raise RestoreError(
-                    f"the store in {path} is corrupt ({cause}); restore from another member's directory or a backup"
-                ) from error
+                # The operator knows only the original store, so the message does not name our copy.
+                cause = _cause_of(error).replace(f"{copy_dir}/", "")
+                raise RestoreError(f"the store in {data_dir} is corrupt ({cause}); {_ADVICE}") from error
 
     return rescue
 
@@ -79,142 +65,90 @@ def _cause_of(error: StoreCorrupt) -> str:
 
 
 @contextmanager
-def _locked(path: Path) -> Iterator[None]:
+def _locked(data_dir: Path) -> Iterator[None]:
     """Hold the directory's lock, so that no member runs on it. Nothing is written to the directory."""
-    if not (path / LOCK_FILE).exists():
+    if not (data_dir / LOCK_FILE).exists():
         yield
         return
-    with (path / LOCK_FILE).open("rb") as lock:
+    with (data_dir / LOCK_FILE).open("rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise RestoreError(f"a member is running on {path}; stop it first") from None
+            raise RestoreError(f"a member is running on {data_dir}; stop it first") from None
         yield
 
 
-def _copy_store(path: Path, folder: Path, meter: Meter) -> None:
+def _copy_store(data_dir: Path, copy_dir: Path, meter: Meter) -> None:
     """Copy the store's files. Hard links are avoided: a later `chown` or disk fault would affect both directories."""
     try:
-        files = [file for file in state_directory(path).iterdir() if file.is_file()]
+        files = [file for file in state_directory(data_dir).iterdir() if file.is_file()]
     except (NotThere, FileNotFoundError, IndexError, UnicodeDecodeError):
         files = []
     if not any(file.name == "CURRENT" for file in files):  # without this file, RocksDB would create an empty store
-        raise RestoreError(f"{path} has no store; restore from another member's directory or a backup")
+        raise RestoreError(f"{data_dir} has no store; {_ADVICE}")
 
     size = sum([file.stat().st_size for file in files])
-    folder.mkdir(mode=0o700)
-    disk.check_room(folder, size)
+    copy_dir.mkdir(mode=0o700)
+    disk.check_room(copy_dir, size)
     meter.begin(size)
     for file in files:
-        with file.open("rb") as source, disk.create_private(folder / file.name) as copy:
+        with file.open("rb") as source, disk.create_private(copy_dir / file.name) as copy:
             shutil.copyfileobj(source, copy, length=1 << 20)
             disk.sync(copy)
             meter.advance(copy.tell())
 
 
-def _check_store(path: Path, store: MvccStore, before: int) -> None:
+def _check_store(data_dir: Path, store: MvccStore, before_index: int) -> None:
     if not ClusterTable(store).cluster_id:
-        raise RestoreError(f"the store in {path} is empty; restore from another member's directory or a backup")
-    if store.applied_index >= before:
+        raise RestoreError(f"the store in {data_dir} is empty; {_ADVICE}")
+    if store.applied_index >= before_index:
         raise RestoreError(
-            f"the store in {path} has already applied entry {store.applied_index}, so it cannot be restored to before "
-            f"entry {before}; use another member's directory, the shipped log or a backup"
+            f"the store in {data_dir} has already applied entry {store.applied_index}, so it cannot be restored to "
+            f"before entry {before_index}; use another member's directory, the shipped log or a backup"
         )
     scan = store.scan(b"\0", b"\xff")
     while scan.keys(_CHUNK):  # read every row, since RocksDB verifies checksums only on reading
         pass
 
 
-async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
-    """Replay the log on the copied store, up to but without entry `before`. Return notes for the operator."""
-    stored_index = store.applied_index
-    tail = read_tail(path, store)
-    replayed = await replay(store, [[entry for entry in tail.entries if entry.index < before]])
-    last_index = store.applied_index
+async def _replay_log(data_dir: Path, store: MvccStore, before_index: int) -> list[str]:
+    """Replay the log on the copied store, and return notes for the operator."""
+    tail = read_tail(data_dir, store)
+    entries = [entry for entry in tail.entries if entry.index < before_index]
+    replayed = await replay(store, batches=[entries])
+    return _replay_notes(store, tail, replayed, before_index) + _peer_notes(store, tail) + _health_notes(data_dir)
 
+
+def _replay_notes(store: MvccStore, tail: LogTail, replayed: int, before_index: int) -> list[str]:
     notes = [
-        f"kept the store up to entry {stored_index} and {replayed} entries from the log; "
-        f"the last is entry {last_index}, written {shown_ns(last_time(store))}",
-        *[f"the log is damaged, so later writes may be missing: {problem}" for problem in tail.problems],
+        f"kept the store up to entry {store.applied_index - replayed} and {replayed} entries from the log; "
+        f"the last is entry {store.applied_index}, written {shown_ns(last_time(store))}"
     ]
+    notes += [f"the log is damaged, so later writes may be missing: {problem}" for problem in tail.problems]
     if replayed < len(tail.entries):
-        notes.append(f"left out entries {before} to {tail.entries[-1].index}, as --before-index says")
+        notes.append(f"left out entries {before_index} to {tail.entries[-1].index}, as --before-index says")
+    return notes
 
+
+def _peer_notes(store: MvccStore, tail: LogTail) -> list[str]:
+    """Say how the result may differ from what the other members had, if there were any."""
     configuration, _ = configuration_of(store)
-    has_peers = len(configuration.members()) > 1
-    if has_peers and last_index > tail.commit:
+    if len(configuration.members()) <= 1:
+        return []
+    notes = []
+    if store.applied_index > tail.commit:
         notes.append(
             f"the entries from {tail.commit + 1} on are not marked as committed, but were kept because they may have "
             f"been acknowledged; --before-index {tail.commit + 1} leaves them out"
         )
-    if has_peers:
-        notes.append("writes that only other members had received are missing; use the member with the highest entry")
-    if is_marked_corrupt(path):
-        notes.append("this member was found to be corrupt and was waiting for a repair; prefer another one")
-    if (path / LOST_ENTRIES_FILE).exists():
-        notes.append("this member had lost acknowledged writes; prefer another one")
+    notes.append("writes that only other members had received are missing; use the member with the highest entry")
     return notes
 
 
-def read_tail(path: Path, store: MvccStore) -> LogTail:
-    """Read the log entries that the store has not applied yet. Nothing is repaired or written."""
-    try:
-        image = read_log(path / LOG_DIRECTORY)
-        committed, pending = _split_by_commit(image, store.applied_index)
-    except OSError as error:
-        return LogTail(commit=store.applied_index, problems=[f"{error.filename}: {error.strerror}"])
-
-    entries = _consecutive(committed, store.applied_index + 1)
-    tail = LogTail(entries, store.applied_index + len(entries), problems=image.problems)
-    # Stop at an entry of an older term: after a snapshot, the log may still hold entries that the cluster replaced.
-    term = entries[-1].term if entries else store.applied_term
-    uncommitted = list(takewhile(lambda entry: entry.term >= term, _consecutive(pending, tail.commit + 1)))
-    tail.entries += uncommitted
-
-    if not image.segments:
-        tail.problems.append(f"{image.path} has no readable segment")
-    elif image.last_index < store.applied_index:
-        tail.problems.append(f"it ends at entry {image.last_index}, before the store does")
-    elif image.last_index > tail.commit + len(uncommitted):
-        tail.problems.append(f"entries {tail.commit + len(uncommitted) + 1} to {image.last_index} cannot be used")
-    return tail
-
-
-def _split_by_commit(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[int, Entry]]:
-    """Return the entries after index `after`, by index: first those marked as committed, then the others."""
-    committed: dict[int, Entry] = {}
-    pending: dict[int, Entry] = {}
-    commit = 0
-    for record in image.records():
-        if record.type in (RecordType.SEGMENT, RecordType.RESET):
-            if any(problem.startswith(f"{record.path.name}: does not continue") for problem in image.problems):
-                pending.clear()  # a missing log segment may have overwritten these entries
-            # Such a record opens a segment file, and has the commit index as of that moment.
-            with record.path.open("rb") as file:
-                head = file.read(record.offset + HEAD_SIZE + len(record.body))
-            commit = decode_origin(head).origin.hard_state.commit
-        elif record.type is RecordType.STATE:  # Raft's hard state, whose `index` is the commit index
-            commit = record.index
-        elif record.type is RecordType.TRUNCATE:  # the entries after `index` were discarded
-            pending = {index: entry for index, entry in pending.items() if index <= record.index}
-        elif record.type is RecordType.ENTRY and record.index > after:
-            pending[record.index] = Entry(record.index, record.term, record.body, record.kind)
-
-        for index in _indexes_up_to(commit, pending):
-            committed[index] = pending.pop(index)
-    return committed, pending
-
-
-def _indexes_up_to(last: int, entries: dict[int, Entry]) -> list[int]:
-    """Return the indexes up to `last`. The entries must have been inserted in the order of their indexes."""
-    return list(takewhile(lambda index: index <= last, entries))
-
-
-def _consecutive(entries: dict[int, Entry], first: int) -> list[Entry]:
-    """Return the entries from index `first` up to the first gap."""
-    run = []
-    index = first
-    while index in entries:
-        run.append(entries[index])
-        index += 1
-    return run
+def _health_notes(data_dir: Path) -> list[str]:
+    notes = []
+    if is_marked_corrupt(data_dir):
+        notes.append("this member was found to be corrupt and was waiting for a repair; prefer another one")
+    if (data_dir / LOST_ENTRIES_FILE).exists():
+        notes.append("this member had lost acknowledged writes; prefer another one")
+    return notes

@@ -1,4 +1,4 @@
-"""A follower's view of the log that the leader ships to --backup-url. shipper.py takes over if nothing arrives."""
+"""A follower's view of the log that the leader ships to --backup-url. roles.py takes over if nothing arrives."""
 
 from typing import final
 
@@ -26,20 +26,21 @@ class Standby:
 
     async def _poll_destination(self, coverage: Coverage) -> bool:
         """List the timeline, and return whether it has changed or already has all applied entries."""
-        end_before = (coverage.last_index, coverage.next_part_after)
+        end_before = (coverage.chain.last_index, coverage.chain.next_part_after)
         applied_index = self._replica.store.applied_index
         if self._needs_full_listing(coverage):
             await coverage.list_all()
             self._full_listing_at = self._replica.now() + coverage.listing_seconds
-        elif applied_index > coverage.last_index:
+        elif applied_index > coverage.chain.last_index:
             await coverage.list_new()
 
-        has_changed = (coverage.last_index, coverage.next_part_after) != end_before
-        return has_changed or applied_index <= coverage.last_index
+        has_changed = (coverage.chain.last_index, coverage.chain.next_part_after) != end_before
+        return has_changed or applied_index <= coverage.chain.last_index
 
     def _needs_full_listing(self, coverage: Coverage) -> bool:
         if self._replica.now() >= self._full_listing_at:
             return True
         # Without a base backup, or after a gap, a new base backup is expected. Only a full listing finds it.
-        awaits_base = coverage.last_restorable_file is None or coverage.restorable_index < coverage.last_index
+        chain = coverage.chain
+        awaits_base = chain.last_restorable_file is None or chain.restorable_index < chain.last_index
         return awaits_base and coverage.is_cheap_to_list

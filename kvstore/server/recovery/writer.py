@@ -1,4 +1,4 @@
-"""Appends a member's entries to a timeline, checks it, and renews its base backup. shipper.py decides when.
+"""Appends a member's entries to a timeline, checks it, and renews its base backup. See writer_loops.py.
 
 A *timeline* is one cluster's shipped log: *base backups* of the whole state, and *parts*, which are files of
 consecutive log entries. A file's `last` is the index of its last entry. The `Coverage` knows which files exist and what
@@ -153,12 +153,12 @@ class TimelineWriter:
         self._encryption_keys = _EncryptionKeys(await in_daemon_thread(self._backups.key))
         await self.verify_listing()
         # An empty timeline begins at the current state, which its first base backup will hold.
-        self.shipped_index = self._coverage.next_part_after or self._store.applied_index
+        self.shipped_index = self._coverage.chain.next_part_after or self._store.applied_index
 
         try:
             await self.read_back()
             # A new timeline has no files yet, so it cannot show whether the destination is encrypted.
-            is_new_and_plain = self._coverage.base is None and self._encryption_keys.for_next_part is None
+            is_new_and_plain = self._coverage.chain.base is None and self._encryption_keys.for_next_part is None
             if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
                 raise missing_key(root.location)
         except Forbidden as error:
@@ -173,15 +173,16 @@ class TimelineWriter:
     async def verify_listing(self) -> None:
         """List the timeline's files again, since some may have vanished. Raises Diverged."""
         coverage = self._coverage
-        restorable_before = self._coverage.restorable_index
+        restorable_before = self._coverage.chain.restorable_index
         await coverage.list_all()
-        if coverage.restorable_index < restorable_before:
+        if coverage.chain.restorable_index < restorable_before:
             log.warning(
-                "shipped files are gone or corrupt, so a new base backup is taken", index=coverage.restorable_index
+                "shipped files are gone or corrupt, so a new base backup is taken",
+                index=coverage.chain.restorable_index,
             )
-        if coverage.last_index > self._store.applied_index:
+        if coverage.chain.last_index > self._store.applied_index:
             await self._replica.linearizable()  # this member may merely be behind
-            if coverage.last_index > self._store.applied_index:
+            if coverage.chain.last_index > self._store.applied_index:
                 raise Diverged
         await self._check_for_clone()
         await self._notice_key_change()
@@ -192,7 +193,7 @@ class TimelineWriter:
         A cloned machine ships to the same timeline. If the clone is behind this cluster, the indexes of its parts look
         plausible, and only a comparison of the entries can detect it.
         """
-        listed = set(self._coverage.parts)
+        listed = set(self._coverage.chain.parts)
         is_resuming = self.shipped_index == 0
         if not is_resuming:  # `resume` compares the last part itself
             foreign = sorted(listed - self._own_parts)
@@ -202,17 +203,17 @@ class TimelineWriter:
                 for part in foreign[-2:]:
                     await self._verify_last_entry(part, keys=(), with_body=False)
         self._own_parts |= listed
-        self._own_parts.intersection_update(self._coverage.parts)  # forget the parts that are no longer listed
+        self._own_parts.intersection_update(self._coverage.chain.parts)  # forget the parts that are no longer listed
 
     async def read_back(self) -> None:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
         keys = await in_daemon_thread(self._backups.decryption_keys)
         coverage = self._coverage
-        part = coverage.last_part
+        part = coverage.chain.last_part
         if part is not None:
             # If the part ends before the base backup, read only its header. Restoring the latest state does not need
             # such a part, and it may be encrypted with an earlier key.
-            is_needed = coverage.base is None or part.last > coverage.base.last
+            is_needed = coverage.chain.base is None or part.last > coverage.chain.base.last
             last_fingerprint = await self._verify_last_entry(part, keys, with_body=is_needed)
             if last_fingerprint and part.last == self.shipped_index:
                 self._shipped_fingerprint = last_fingerprint
@@ -221,9 +222,9 @@ class TimelineWriter:
 
     async def _read_back_base(self, keys: Sequence[bytes]) -> None:
         """Request a new base backup unless the newest one is readable and has the current encryption key."""
-        while (base := self._coverage.base) is not None:
+        while (base := self._coverage.chain.base) is not None:
             base_key = await self._read_or_discard(base, partial(_encryption_key_of, self._timeline, base, keys))
-            # None means that the base backup was discarded as unusable. `coverage.base` is then the next older one.
+            # None means that the base backup was discarded as unusable. The chain then has the next older one.
             if base_key is None:
                 self._is_base_requested = True
                 continue
@@ -283,7 +284,7 @@ class TimelineWriter:
         """Ship everything that has been applied by now."""
         applied = self._store.applied_index
         while self.shipped_index < applied:
-            if self._lacks_room_for_base and self._coverage.restorable_index < self.shipped_index:
+            if self._lacks_room_for_base and self._coverage.chain.restorable_index < self.shipped_index:
                 # The shipped log has a gap, so these entries are useless until there is a new base backup. Skip them,
                 # to leave the disk space for that backup.
                 self._skip_entries()
@@ -298,8 +299,8 @@ class TimelineWriter:
 
     def _skip_entries(self) -> None:
         """Continue after entries that cannot be shipped."""
-        if self._coverage.restorable_index > self.shipped_index:
-            self.shipped_index = self._coverage.restorable_index
+        if self._coverage.chain.restorable_index > self.shipped_index:
+            self.shipped_index = self._coverage.chain.restorable_index
         else:
             self.shipped_index = self._store.applied_index
             if not self._lacks_room_for_base:
@@ -356,17 +357,17 @@ class TimelineWriter:
 
     @property
     def needs_base(self) -> bool:
-        coverage = self._coverage
-        if coverage.base is None or coverage.restorable_index < self.shipped_index or self._is_base_requested:
+        chain = self._coverage.chain
+        if chain.base is None or chain.restorable_index < self.shipped_index or self._is_base_requested:
             return True
-        if not coverage.parts:
+        if not chain.parts:
             return False
-        if len(coverage.parts) >= RENEW_PARTS:
+        if len(chain.parts) >= RENEW_PARTS:
             return True
-        if coverage.data_bytes >= max(RENEW_BYTES, coverage.base.size):
+        if chain.data_bytes >= max(RENEW_BYTES, chain.base.size):
             return True
         seconds_max = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
-        return coverage.parts[-1].time - coverage.base.time >= seconds_max * 1e9
+        return chain.parts[-1].time - chain.base.time >= seconds_max * 1e9
 
     async def renew_base(self) -> None:
         """Write a new base backup."""
@@ -412,7 +413,7 @@ class TimelineWriter:
             if await in_daemon_thread(self._timeline.bases):
                 await self._write_base()
             async with self._shipping:
-                index = self._coverage.base.last if self._coverage.base else self.shipped_index
+                index = self._coverage.chain.base.last if self._coverage.chain.base else self.shipped_index
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
         log.info("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 

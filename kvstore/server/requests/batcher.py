@@ -142,7 +142,7 @@ class Batcher(ProposalSource):
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
 
-        # Set in a new cluster until its first request is applied (members/features.py). The callback returns an encoded
+        # Set in a new cluster until its first request is applied (first_level.py). The callback returns an encoded
         # FeatureLevel to prepend to the leader's entry, b"" to prepend nothing, or None to delay the entry.
         self.first_request: Callable[[], bytes | None] | None = None
         # Set after a restart. Nothing is proposed until this callback has returned True once (data/rollback.py).

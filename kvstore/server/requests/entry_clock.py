@@ -65,6 +65,10 @@ class EntryClock:
         self._last = max(self._base + now, self._last + 1)
         return self._last
 
+    def advance_to(self, time: int) -> None:
+        """Move the clock forward to `time`, unless it is beyond that already."""
+        self.stamp(time)
+
     def steer(self, bounds: Bounds, led_term: int) -> None:
         """Move towards the bounds. led_term: the term in which this member leads; 0 if it does not."""
         now = self._monotonic()

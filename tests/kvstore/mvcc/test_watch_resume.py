@@ -9,7 +9,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.server.recovery.new_cluster import _bump_revision
+from kvstore.server.recovery.first_state import _bump_revision
 from tests.kvstore.mvcc.watching import Watched
 
 

@@ -4,8 +4,8 @@ import asyncio
 
 from kvstore.server.data.directory import open_member
 from kvstore.server.data.layout import FEATURES_FILE
-from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import MEMBERS
+from kvstore.server.members.member_views import query_members
 from kvstore.server.server import KvServer
 from tests.kvstore.server.live import Live, LiveMember
 from tests.kvstore.server.startup_support import close

@@ -17,7 +17,7 @@ from kvstore.mvcc.history.records import newest_at, time_of
 from kvstore.mvcc.history.time_corrections import date_of, read_offset
 from kvstore.pb.command_pb2 import TimeCorrection
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
-from kvstore.server.members import clocks
+from kvstore.server.members import wall_clocks
 from kvstore.server.members.leader_calls import CLOCK
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
@@ -109,7 +109,7 @@ async def test_leader_with_a_wrong_clock_keeps_cluster_time_if_peers_do_not_repo
 ) -> None:
     async with Live(tmp_path, 3, **CALM) as live:
         await published(live)
-        monkeypatch.setattr(clocks, "READING_NS", 0)
+        monkeypatch.setattr(wall_clocks, "READING_LIFETIME_NS", 0)
         for member in live.running:
             del member.server.leader_calls.methods[CLOCK]
         wrong = await live.follower()

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors, txn
 from kvstore.common import room
-from kvstore.server.maintenance import erasure
+from kvstore.server.maintenance import erasure, leftovers, local_erasure
 from tests.kvstore.server.erasing_support import SECRET, files_with, finished, rows_with
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
@@ -17,8 +17,8 @@ from tests.support.waiting import until
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(erasure, "CATCH_UP_SECONDS", 0.2)
-    monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(leftovers, "CATCH_UP_SECONDS", 0.2)
+    monkeypatch.setattr(local_erasure, "RETRY_SECONDS", 0.02)
 
 
 async def leak(client: Client, members: list[LiveMember]) -> None:
@@ -88,7 +88,7 @@ async def test_member_that_was_down_performs_the_erasure_when_it_returns(
             await leak(client, live.running)
             await down.server.linearizable()
             await down.stop()
-            monkeypatch.setattr(erasure, "CATCH_UP_SECONDS", 0 if by_snapshot else 60)
+            monkeypatch.setattr(leftovers, "CATCH_UP_SECONDS", 0 if by_snapshot else 60)
             await client.erase_history("s/", prefix=True)
             if by_snapshot:
                 await finished(live.running)

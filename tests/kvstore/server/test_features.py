@@ -104,7 +104,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
             await member.stop()
             member.prepare = lambda _: None
         else:
-            member.server._batcher.first_request = member.server.features.first_request
+            member.server._batcher.first_request = member.server.features.first_level.poll_request
     if all_restart:
         await start(*others)
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")

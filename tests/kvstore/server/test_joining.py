@@ -16,8 +16,8 @@ from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.members import auto_join, autopilot, autopilot_loop, membership
-from kvstore.server.members.peers import REMOVED_FILE
+from kvstore.server.members import auto_join, autopilot, autopilot_loop, learner_joins
+from kvstore.server.members.rejections import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import invited_id, token_hash
 from tests.kvstore.server.live import Live, LiveMember, refused
@@ -303,7 +303,7 @@ async def test_surplus_voter_becomes_a_standby_learner(tmp_path: Path, monkeypat
 async def test_unreachable_learner_is_removed_to_admit_a_new_one_at_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(membership, "JOINED_LEARNERS_MAX", 2)
+    monkeypatch.setattr(learner_joins, "JOINED_LEARNERS_MAX", 2)
     monkeypatch.setattr(auto_join, "WAIT_SECONDS", 60.0)
     async with Live(tmp_path, 1, replace_after=0.001) as live:
         leader = await live.leader()

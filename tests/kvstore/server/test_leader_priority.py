@@ -106,4 +106,4 @@ async def test_chosen_leader_knows_of_the_choice_when_the_transfer_returns(tmp_p
         leader = await live.leader(healthy=False)
         for chosen in (leader, next(one for one in live.running if one is not leader)):
             await leader.server.move_leader(chosen.server.member_id)
-            assert chosen.server.peers.chosen_term == chosen.server.node.term
+            assert chosen.server.peers.views.chosen_term == chosen.server.node.term

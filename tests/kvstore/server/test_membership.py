@@ -11,7 +11,7 @@ from kvstore import errors
 from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.data.directory import BootstrapError
-from kvstore.server.members.peers import LOST_DATA, REMOVED
+from kvstore.server.members.rejections import LOST_DATA, REMOVED
 from raft.errors import PeerRefused
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.ports import free_ports
@@ -161,7 +161,8 @@ async def test_members_are_added_while_others_are_down(tmp_path: Path) -> None:
 
         membership = leader.server.membership
         await until(
-            lambda: membership._connected_voters(membership._health_seconds) == 5, "all connected for long enough"
+            lambda: membership._checks._connected_voters(membership._checks._health_seconds) == 5,
+            "all connected for long enough",
         )
         ports = free_ports(3)
         await stop_one()
@@ -387,8 +388,8 @@ async def test_member_exits_on_cluster_id_mismatches_but_not_on_member_id_mismat
             for other in live.running:
                 if other is not member:
                     where = f"{other.id:x} at {other.config.name}"
-                    member.server.peers.refused(PeerRefused(f"{where} refused this node: {reason}"))
-            member.server.peers._exit_if_rejected()
+                    member.server.peers.rejections.on_refused(PeerRefused(f"{where} refused this node: {reason}"))
+            member.server.peers.rejections.exit_if_rejected()
             return member.server._failed.done()
 
         assert not told_by_all("FAILED_PRECONDITION: this node is 7, not 8")
@@ -415,5 +416,7 @@ async def test_refusal_messages_are_recognised_across_releases(tmp_path: Path, o
     assert "kvctl member add NAME --peer-urls=URL" in new
     async with Live(tmp_path, 1) as live:
         [member] = live.running
-        member.server.peers.refused(PeerRefused(f"7 at http://a:1 refused this node: FAILED_PRECONDITION: {old}"))
+        member.server.peers.rejections.on_refused(
+            PeerRefused(f"7 at http://a:1 refused this node: FAILED_PRECONDITION: {old}")
+        )
         await until(lambda: member.failed is not None, "it ends")

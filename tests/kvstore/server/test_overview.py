@@ -26,7 +26,7 @@ async def test_peer_list_shows_the_links_of_each_member_and_the_autopilot_plan(t
             assert "automatic promotion is off" in found["m4"].next
         gone = next(one for one in live.running if one not in (leader, learner))
         await gone.stop()
-        await until(lambda: all(gone.id not in one.server.peers._connected for one in live.running), "all see it go")
+        await until(lambda: all(not one.server.peers.is_connected(gone.id) for one in live.running), "all see it go")
         found = await look(learner)
         assert not found[gone.config.name].answers
         for one in live.running:

@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.local import Origin
 from kvstore.server import user_quotas
-from kvstore.server.maintenance import erasure
+from kvstore.server.maintenance import leftovers, local_erasure
 from kvstore.services import downloads
 from tests.kvstore.server.erasing_support import SECRET, finished
 from tests.kvstore.server.live import Live, LiveMember
@@ -51,8 +51,8 @@ STREAMS = [
 @pytest.fixture
 async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LiveMember]:
     """A member whose table files contain a secret, and more keys than fit into one response."""
-    monkeypatch.setattr(erasure, "CATCH_UP_SECONDS", 0.2)
-    monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(leftovers, "CATCH_UP_SECONDS", 0.2)
+    monkeypatch.setattr(local_erasure, "RETRY_SECONDS", 0.02)
     monkeypatch.setattr(downloads, "CHECK_SECONDS", 0.02)
     async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
         await client.put("secret", SECRET)
@@ -119,7 +119,7 @@ async def test_erasure_and_maintenance_finish_despite_stalled_streams(
         await until(lambda: server.compactor.done_revision >= revision, "pruning")
         await member.maintenance.Defragment(pb.DefragmentRequest())
         await client.erase_history("secret")
-        await until(lambda: server.eraser.finished, lambda: server.eraser._activity)
+        await until(lambda: server.eraser.finished, lambda: server.eraser.local._activity)
         await finished([member])
         assert deleted_files(member.config.data_dir) == []
         assert not waiter.done()
@@ -133,7 +133,7 @@ async def test_stalled_download_is_aborted_sooner_if_an_erasure_is_waiting(
     async with AsyncExitStack() as stack, Client(member.url) as client:
         paused = await stall(stack, member, method, pb.SnapshotRequest(), 1)
         await client.erase_history("secret")
-        await until(lambda: server.eraser._activity.startswith("waiting for a snapshot"), "the erasure to wait")
+        await until(lambda: server.eraser.local._activity.startswith("waiting for a snapshot"), "the erasure to wait")
         await anext(paused)
         monkeypatch.setattr(downloads, "ERASURE_STALL_SECONDS", 0)
         await finished([member])

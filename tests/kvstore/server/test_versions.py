@@ -70,7 +70,7 @@ async def test_downgrade_completes_when_all_members_run_the_target_version(
         leader = await live.leader()
         await leader.maintenance.Downgrade(pb.DowngradeRequest(action=ENABLE, version="3.6"))
         await until(lambda: all_at(live, (3, 6), (3, 6)), "the lower version")
-        monkeypatch.setattr(versions, "OWN", (3, 6))
+        monkeypatch.setattr(versions, "OWN_VERSION", (3, 6))
         monkeypatch.setattr(peers, "ETCD_VERSION", "3.6.0")
         await until(lambda: all_at(live, (3, 6)), "the end of the downgrade")
 
@@ -85,7 +85,7 @@ async def test_cluster_version_stays_old_after_an_upgrade_until_the_feature_leve
         follower = await live.follower()
         await follower.server.versions.advance()
         monkeypatch.undo()
-        await leader.server.versions.poll()
+        await leader.server.versions.advance_if_leading()
         assert all_at(live, (3, 6))
         async with Client([follower.url]) as client:
             await client.raise_feature_level()

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore import embedded
 from kvstore.client import SyncClient, txn
-from kvstore.server.recovery import shipper
+from kvstore.server.recovery import progress
 from kvstore.tasks.function import make_task
 from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM, Browser
@@ -729,7 +729,7 @@ def test_members_view_shows_how_far_the_shipped_log_can_be_restored(chromium: Br
     with embedded.Member(backup_dir=str(tmp_path / "backups")) as member, pytest.MonkeyPatch.context() as patch:
         chromium.open(f"http://{member.address}/ui/")
         chromium.wait_text("The shipped log can be restored up to 20")
-        patch.setattr(shipper, "STALE_SECONDS", -1)
+        patch.setattr(progress, "STALE_SECONDS", -1)
         chromium.wait_text("The shipped log is stale", ".problem")
         chromium.open("about:blank")
         chromium.run("1")  # receive the browser's pending events

@@ -19,7 +19,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.recovery.point_in_time import WARNING, Target
-from kvstore.server.recovery.shipper import SHIP_SECONDS
+from kvstore.server.recovery.writer_loops import SHIP_SECONDS
 from kvstore.settings.config import ServerConfig
 from raft.testing.loop import SECOND
 from tests.sim.backups.cluster import RETENTION, Cluster, Member, State

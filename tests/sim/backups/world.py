@@ -28,7 +28,15 @@ from kvstore.server.maintenance.expiry import KeyExpiry
 from kvstore.server.members import static_join
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import MEMBERS
-from kvstore.server.recovery import bootstrap, coverage, point_in_time, shipper, writer
+from kvstore.server.recovery import (
+    bootstrap,
+    coverage,
+    destination_checks,
+    part_reader,
+    unattended_restore,
+    writer,
+    writer_loops,
+)
 from kvstore.server.recovery.point_in_time import Target
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.services.tasks import backup_job
@@ -408,12 +416,14 @@ class World(Environment):
             bucket: {"time": threads, "ObjectDriver": lambda _: store, "FolderDriver": store.folder_driver},
             static_join: {"ask_members": self._ask_members},
             timeline.secrets: {"token_hex": lambda size: f"{names.below(256**size):0{2 * size}x}"},
-            shipper: run | {"PRUNE_SECONDS": 10.0, "READ_BACK_SECONDS": 20.0, "RENEW_RETRY_SECONDS_MAX": 4.0},
+            destination_checks: run | {"CHOICE_SECONDS": 20.0},
+            writer_loops: {"PRUNE_SECONDS": 10.0, "READ_BACK_SECONDS": 20.0, "RENEW_RETRY_SECONDS_MAX": 4.0},
             writer: run | {"RENEW_PARTS": self.rng.choice([1, 4, 10, 1000])},
-            coverage: run | {"AUDIT_SECONDS": AUDIT},
-            bootstrap: run | {"look": self._look, "serve_identity": self._serve_identity},
+            coverage: run | {"FULL_LISTING_SECONDS": AUDIT},
+            unattended_restore: run | {"query_views": self._look},
+            bootstrap: run | {"query_views": self._look, "serve_identity": self._serve_identity},
             backup_job: {"in_daemon_thread": self._job_step},
-            point_in_time: {"ThreadPoolExecutor": InlinePool},
+            part_reader: {"ThreadPoolExecutor": InlinePool},
             verify: {"ThreadPoolExecutor": InlinePool},
             Engine: {"flush": flush_and_merge},
             # These loops poll constantly and do not affect backups.

@@ -153,7 +153,7 @@ class World(Environment):
             await look()
 
         async def observed(plan: Plan, seen: dict[int, bool]) -> None:
-            silent = [one.id for one in server.peers.voters() if not server.peers.answers(one.id)]
+            silent = [one.id for one in server.peers.voters() if not server.peers.is_connected(one.id)]
             if not plan.demote:
                 if silent and not plan.replaces:
                     self.complain(f"{member.name} adds a vote while a voter is unreachable")

@@ -28,8 +28,8 @@ async def test_shipping_resumes_after_the_last_log_part_even_if_base_backups_are
         bucket.put(file.name, b"contents")
     coverage = Coverage(Bucket(tmp_path), "t", lambda: 0.0)
     await coverage.list_all()
-    assert coverage.next_part_after == expected
-    assert coverage.restorable_index == max(bases[-1], expected)
+    assert coverage.chain.next_part_after == expected
+    assert coverage.chain.restorable_index == max(bases[-1], expected)
 
 
 async def test_intact_part_does_not_make_up_for_an_empty_one_that_a_restore_would_read(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ async def test_intact_part_does_not_make_up_for_an_empty_one_that_a_restore_woul
         bucket.put(file.name, data)
     coverage = Coverage(Bucket(tmp_path), "t", lambda: 0.0)
     await coverage.list_all()
-    assert coverage.restorable_index == 10
+    assert coverage.chain.restorable_index == 10
 
 
 async def test_marks_of_corruption_end_with_their_files(tmp_path: Path) -> None:

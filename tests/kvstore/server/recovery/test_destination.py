@@ -19,7 +19,7 @@ from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_n
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc import engine
-from kvstore.server.recovery import coverage, destinations, shipper
+from kvstore.server.recovery import coverage, destinations, writer_loops
 from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
 from tests.support.faulty_s3 import URL, faulty_s3
 from tests.support.waiting import wait_for
@@ -31,8 +31,8 @@ SECOND = 10**9
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(coverage, "AUDIT_SECONDS", 0.05)
-    monkeypatch.setattr(shipper, "HEARTBEAT_SECONDS", 0.05)
+    monkeypatch.setattr(coverage, "FULL_LISTING_SECONDS", 0.05)
+    monkeypatch.setattr(writer_loops, "HEARTBEAT_SECONDS", 0.05)
     return tmp_path / "share"
 
 
@@ -187,13 +187,13 @@ def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(
     folder: Path, tmp_path: Path, is_uploading: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listing = threading.Lock()
-    list_files = coverage._newest_files
+    list_files = coverage._list_files
 
     def list_alone(*args):
         with listing:
             return list_files(*args)
 
-    monkeypatch.setattr(coverage, "_newest_files", list_alone)
+    monkeypatch.setattr(coverage, "_list_files", list_alone)
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         for key in "ab":
             put_shipped(client, folder, key)

@@ -68,7 +68,7 @@ def test_advice_of_a_refused_restore_stays_on_the_timeline_of_its_time(
 ) -> None:
     old, new = timelines(folder)
     *_, middle, last = [Path(old.bucket.url(part.name)) for part in old.parts()]
-    monkeypatch.setattr("kvstore.server.recovery.point_in_time.LOSS_SECONDS", 0)
+    monkeypatch.setattr("kvstore.server.recovery.log_end.LOSS_SECONDS", 0)
     {"stopped": lambda: None, "corrupt": lambda: flip_byte(last, -20), "missing": middle.unlink}[fault]()
     said = restore(tmp_path, folder, f"--at=@{started_at(new.name) / SECOND - 0.001}").refusal()
     advice = re.findall("`(--from .*?)`", said)[0].split()

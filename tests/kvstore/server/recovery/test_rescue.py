@@ -23,7 +23,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.identity import read_identity
 from kvstore.server.data.restore import RestoreError
-from kvstore.server.members import features
+from kvstore.server.members import first_level
 from kvstore.server.recovery.new_cluster import Meter, restore_from
 from kvstore.server.recovery.rescue import directory_source
 from kvstore.settings.config import ServerConfig
@@ -358,7 +358,9 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
 def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(features, "FeatureLevel", lambda level: FeatureLevel(level=min(level, schema.LEVEL_RUN_STATUS)))
+    monkeypatch.setattr(
+        first_level, "FeatureLevel", lambda level: FeatureLevel(level=min(level, schema.LEVEL_RUN_STATUS))
+    )
     with running(tmp_path / "old", hold_feature_level="true") as client:
         for name in ("empty", "snapshot"):
             (tmp_path / name).write_bytes(b"".join(part.blob for part in client.snapshot()))

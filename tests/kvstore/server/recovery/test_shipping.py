@@ -17,8 +17,8 @@ from kvstore.backup.complete.timeline import Base, Part, Timeline, spans
 from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc.engine import Engine
-from kvstore.server.maintenance import erasure
-from kvstore.server.members.features import FeatureGate
+from kvstore.server.maintenance import leftovers, local_erasure
+from kvstore.server.members.first_level import FirstLevel
 from kvstore.server.recovery import shipper, writer
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
@@ -312,7 +312,7 @@ def test_changing_the_encryption_key_triggers_a_new_base_backup(tmp_path: Path, 
 def test_cluster_upgraded_from_feature_level_0_starts_shipping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         # The cluster stays at feature level 0, as in an older release
-        patch.setattr(FeatureGate, "first_request", lambda _: b"")
+        patch.setattr(FirstLevel, "poll_request", lambda _: b"")
         with running(tmp_path / "data") as client:
             client.put("a", "v")
     with running(tmp_path / "data", backup_dir=str(tmp_path / "backups")) as client:
@@ -340,7 +340,7 @@ def test_no_log_parts_are_shipped_while_the_base_backup_does_not_fit_on_disk(
 def test_erasure_removes_the_value_from_the_local_backup_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(erasure, "ROOM_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(local_erasure, "RETRY_SECONDS", 0.01)
     folder = tmp_path / "backups"
     secret = secrets.token_bytes(24)
     with running(tmp_path / "data") as client:
@@ -354,14 +354,14 @@ def test_erasure_removes_the_value_from_the_local_backup_folder(
         with monkeypatch.context() as patch:
             patch.setattr(pruning, "reserve_bytes", lambda *_: 1 << 60)
             patch.setattr(pruning.shipped_log, "reserve_bytes", lambda *_: 1 << 60)
-            patch.setattr(erasure, "CATCH_UP_SECONDS", 0)
+            patch.setattr(leftovers, "CATCH_UP_SECONDS", 0)
             client.erase_history("s")
             wait_for(lambda: "not enough disk space" in client.erasures().members[0].problem, "the cause is reported")
             assert restore(tmp_path, folder).keys() == ["a"], "the old files stay until they are replaced"
         wait_for(lambda: not client.erasures().pending(1), "the erasure")
         assert files_with(folder, secret) == files_with(tmp_path / "data", secret) == []
         put_shipped(client, folder, "b")
-    (tmp_path / "data" / erasure.FINISHED_FILE).write_text("1 state-of-before-a-snapshot\n")
+    (tmp_path / "data" / local_erasure.FINISHED_FILE).write_text("1 state-of-before-a-snapshot\n")
     bases = timelines(folder)[0].bases()
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         wait_for(lambda: not client.erasures().pending(1), "the other steps run again")

@@ -14,7 +14,7 @@ from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.timeline import Heartbeat
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.server.recovery import coverage, shipper, writer
+from kvstore.server.recovery import coverage, progress, shipper, writer, writer_loops
 from tests.kvstore.server.recovery.support import (
     files_of,
     flip_byte,
@@ -34,8 +34,8 @@ pytestmark = pytest.mark.usefixtures("quick")
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
     monkeypatch.setattr(bucket, "RETRY_SECONDS", 0)
-    monkeypatch.setattr(coverage, "AUDIT_SECONDS", 0.02)
-    monkeypatch.setattr(shipper, "READ_BACK_SECONDS", 0.02)
+    monkeypatch.setattr(coverage, "FULL_LISTING_SECONDS", 0.02)
+    monkeypatch.setattr(writer_loops, "READ_BACK_SECONDS", 0.02)
     with faulty_s3(monkeypatch) as server:
         yield server
 
@@ -67,7 +67,7 @@ def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
         # Set STALE_SECONDS to 0 only for these commands, because it also makes the time since the last listing count as
         # lag.
         with monkeypatch.context() as patch:
-            patch.setattr(shipper, "STALE_SECONDS", 0)
+            patch.setattr(progress, "STALE_SECONDS", 0)
             code, said = kvctl(*status)
             assert (code, "the shipped log is stale" in said) == (1, True)
             assert "Shipped log: " in kvctl("endpoint", "status", "-w", "table", status[2])[1]
@@ -78,7 +78,7 @@ def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
 
 
 def test_hanging_destination_causes_a_staleness_warning(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
+    monkeypatch.setattr(progress, "STALE_SECONDS", 0.1)
     monkeypatch.setattr(shipper, "WARN_SECONDS", 0.1)
     monkeypatch.setattr(shipper, "STOP_SECONDS", 0)
     s3.fault = lambda request: request.verb == "PUT" and request.hang()
@@ -90,7 +90,7 @@ def test_lag_grows_if_the_destination_cannot_be_listed(s3: FaultyS3, monkeypatch
     with Member(backup_url=URL) as member:
         wait_for(lambda: metric(member, "lag_seconds") == 0, "everything is restorable")
         s3.forbid("LIST")
-        monkeypatch.setattr(shipper, "STALE_SECONDS", 0.1)
+        monkeypatch.setattr(progress, "STALE_SECONDS", 0.1)
         wait_for(lambda: metric(member, "lag_seconds") > 0.3, "the lag grows although nothing is written")
 
 

@@ -1,0 +1,102 @@
+"""Chooses the feature level of a new cluster, which says which kinds of log entries all members understand.
+
+As long as no request has been applied, the leader queries the other members, and puts the highest level that all of
+them support at the start of its next entry. If they support the levels 8, 8 and 7, the cluster begins at level 7.
+
+The decision follows from the log alone, so if that entry is lost with its leader, the next leader decides again.
+"""
+
+import asyncio
+from typing import Final, final
+
+import structlog
+
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.peer_pb2 import MemberView
+from kvstore.server.background import Background
+from kvstore.server.members.leader_calls import LeaderCalls
+from kvstore.server.members.member_views import query_members, supported_level, supports_newest_level
+from kvstore.server.members.peers import Peers
+from kvstore.server.replica import Replica
+
+log = structlog.get_logger(__name__)
+
+RETRY_SECONDS: Final = 0.05
+WAIT_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
+
+# The results of `FirstLevel.poll_request` that are not a request.
+_UNDECIDED: Final = None
+_NOTHING_TO_PREPEND: Final = b""
+
+
+@final
+class FirstLevel:
+    def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, background: Background) -> None:
+        self._replica = replica
+        self._calls = calls
+        self._peers = peers
+        self._background = background
+        self._term = 0  # the last term in which this member began to decide
+        self._request: bytes | None = _UNDECIDED  # the decision of that term
+
+    def poll_request(self) -> bytes | None:
+        """Return the encoded FeatureLevel request to prepend to the leader's next entry, which waits while _UNDECIDED.
+
+        The first call in a term starts the decision in the background.
+        """
+        store = self._replica.store
+        term = self._replica.node.term
+        has_applied_requests = bool(store.seen)
+        if has_applied_requests:
+            return _NOTHING_TO_PREPEND  # the cluster is not new
+        if store.applied_term != term:
+            return _UNDECIDED  # the log may hold requests of an earlier leader that are not applied yet
+        if self._term != term:
+            self._term = term
+            self._request = _UNDECIDED
+            self._background.start(self._decide(term))
+        return self._request
+
+    async def _decide(self, term: int) -> None:
+        """Decide the feature level of a new cluster.
+
+        Members that do not respond may run an older release, and would exit at a level that they lack. So the
+        highest level that the others support is chosen only if a quorum confirms it.
+        """
+        replica = self._replica
+        deadline = replica.now() + WAIT_SECONDS
+        while replica.leads and replica.node.term == term:
+            others = [member.id for member in self._peers.table() if member.id != replica.member_id]
+            responses = await query_members(self._calls, self._peers, others)
+            views = {member: view for member, view in responses.items() if view is not None}
+            missing = [member for member in others if member not in views]
+
+            level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
+            # Level 0 is the lowest level, so in that case the missing responses cannot change the result.
+            is_decided = level == 0 or self._may_decide_without(missing, deadline)
+            if is_decided and self._term == term:
+                self._set_level(level, views)
+                return
+            await asyncio.sleep(RETRY_SECONDS)
+
+    def _may_decide_without(self, missing: list[int], deadline: float) -> bool:
+        """Whether a quorum has responded. Until the deadline, all other connected members must respond too."""
+        if any(map(self._peers.is_connected, missing)) and self._replica.now() < deadline:
+            return False
+        voters = {voter.id for voter in self._peers.voters()}
+        return len(voters.difference(missing)) > len(voters) // 2
+
+    def _set_level(self, level: int, views: dict[int, MemberView]) -> None:
+        replica = self._replica
+        is_held = replica.config.hold_feature_level or any(view.held_level for view in views.values())
+        is_restored = replica.store.feature_level > 0
+        if is_held and is_restored:
+            level = 0  # the cluster keeps the level of its backup
+
+        older = [self._peers.name_of(member) for member, view in views.items() if not supports_newest_level(view)]
+        if older:
+            log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
+        # Protobuf encodes level 0 as empty bytes, which equal _NOTHING_TO_PREPEND.
+        self._request = FeatureLevel(level=level).SerializeToString()
+        replica.node.wake()

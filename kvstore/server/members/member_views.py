@@ -1,0 +1,39 @@
+"""Queries members for their views. A `MemberView` has a member's list of members, and what its release supports."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final
+
+import structlog
+
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.pb.peer_pb2 import MemberView
+from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, query
+from kvstore.server.members.peers import Peers
+
+log = structlog.get_logger(__name__)
+
+QUERY_SECONDS: Final = 1.0  # timeout for one member's response
+
+
+async def query_members(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:
+    """Return what each of these members reports about itself, or None if it does not respond."""
+
+    async def view_of(member: int) -> tuple[int, MemberView | None]:
+        view = await query(calls.ask, member, MEMBERS, b"", QUERY_SECONDS, MemberView)
+        if isinstance(view, KvError):
+            log.debug("could not query a member's version", peer=peers.name_of(member), reason=str(view))
+            return member, None
+        return member, view
+
+    return dict(await asyncio.gather(*map(view_of, members)))
+
+
+def supported_level(view: MemberView) -> int:
+    """Return the highest level of a member's release. With --hold-feature-level, it is reported as `held_level`."""
+    return max(view.feature_level, view.held_level)
+
+
+def supports_newest_level(view: MemberView) -> bool:
+    return supported_level(view) >= schema.LEVEL_NEWEST

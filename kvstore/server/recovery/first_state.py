@@ -1,0 +1,108 @@
+"""Rewrites a restored store so that it is the first state of a new cluster.
+
+Everything that clients have stored is kept, and only the members are replaced. No clock or random number affects
+that, so all members that restore the same source get the same state. The cluster's id depends on that state.
+Members that were restored from different states by mistake therefore refuse each other instead of diverging.
+
+The store also gets a *lineage*, which says how far each earlier cluster's shipped log (its *timeline*) reached at the
+restore. If a timeline ends at entry 900 and is restored to entry 700, a later restore can then tell that the 200
+entries were discarded on purpose.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import EntryRecord, Origin
+from kvstore.server.data.restore import RestoreError
+from kvstore.state.cluster.members import ClusterTable, Member, cluster_id, replace_members
+
+_CHUNK: Final = 4096  # rows that are read at once
+
+
+@dataclass(frozen=True, slots=True)
+class FirstState:
+    cluster_id: int
+    index: int  # of the log entry after which the new cluster begins
+    term: int
+
+
+def write_first_state(store: MvccStore, members: list[Member], bump: int, timeline_ends: Lineage) -> FirstState:
+    """Give the store a new cluster id and these members, and raise its revision by `bump`. Raises RestoreError."""
+    # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
+    # just replay the log, which lacks the restored data.
+    index = max(store.applied_index, 1)
+    term = max(store.applied_term, 1)
+    new_id = _new_cluster_id(store, members, bump, index, term)
+
+    group = WriteGroup(store, emit_events=False)
+    replace_members(group, new_id, members, next_lineage(store, timeline_ends), is_same_cluster=False)
+    if bump:
+        _bump_revision(group, bump, index, term)
+    group.commit(index, term)
+    return FirstState(new_id, index, term)
+
+
+def _new_cluster_id(store: MvccStore, members: list[Member], bump: int, index: int, term: int) -> int:
+    member_ids = [member.id for member in members]
+    old_id = ClusterTable(store).cluster_id
+    return cluster_id([*member_ids, old_id, index, term, store.current_revision, store.last_entry_time, bump])
+
+
+def next_lineage(store: MvccStore, timeline_ends: Lineage | None = None) -> str:
+    """Return the encoded lineage of a new cluster that branches off at the store's last entry."""
+    table = ClusterTable(store)
+    branch_point = Position(store.applied_index, store.applied_term)
+    old_lineage = Lineage.decode(table.lineage())
+    new_lineage = old_lineage.branch(table.timeline(), branch_point, timeline_ends or Lineage())
+    return new_lineage.encode()
+
+
+def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
+    """Advance the revision by `bump` and compact. Like any compaction, this keeps the history and unread messages."""
+    revision = group.current_revision + bump
+    if revision > schema.RESTORED_REVISION_MAX:
+        raise RestoreError(f"revision {revision} is too large; give a smaller --bump-revision")
+    group.current_revision = revision
+    # Write a history record for the new revision. Without one, all earlier history would count as unknown.
+    record = EntryRecord(index=index, term=term, time=group.entry_time, origins=[Origin(revision=revision)])
+    group.put_record(record.SerializeToString(deterministic=True))
+    group.compact(revision)
+
+
+def drop_unfinished(store: MvccStore) -> None:
+    """Delete the rows above the current revision, which remain if a member stops in the middle of a large write.
+
+    A normal restart applies the entry again and overwrites those rows. A new cluster does not, and would reuse their
+    revision for a different write.
+    """
+    next_revision = store.current_revision + 1
+    _drop_changes_from(store, next_revision)
+    _drop_history_records_from(store, next_revision)
+
+
+def _drop_changes_from(store: MvccStore, next_revision: int) -> None:
+    """Each change of a key has two rows: its event, which sorts by revision, and its version, which sorts by key."""
+    events = store.scan(schema.event_from(next_revision), schema.after(schema.EVENT))
+    while rows := events.rows(_CHUNK):
+        batch = store.engine.batch()
+        for row, event in rows:
+            batch.delete(schema.version_key(event_key(event), *schema.split_event(row)))
+            batch.delete(row)
+        store.write(batch)
+
+
+def _drop_history_records_from(store: MvccStore, next_revision: int) -> None:
+    """A RECORD says which log entry made a revision, and a TTL_RECORD says which TTL a change had.
+
+    There is only one RECORD for an entry, but there may be a TTL_RECORD for each of its keys, so those go as a range.
+    """
+    batch = store.engine.batch()
+    for row, _ in store.cluster_rows(schema.record_row(next_revision), schema.after(schema.RECORD)):
+        batch.delete(row)
+    batch.delete_range(schema.ttl_record_row(next_revision), schema.after(schema.TTL_RECORD))
+    store.write(batch)

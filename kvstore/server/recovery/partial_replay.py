@@ -1,0 +1,100 @@
+"""Replays a shipped log on a base backup's store, and stops at a log index, a time or a revision.
+
+One log entry holds several requests. So if entry 7 has made the revisions 20, 21 and 22 with a request each, a replay
+to revision 21 applies only the first two requests of that entry.
+"""
+
+import shutil
+from collections.abc import Iterator
+from enum import Enum, auto
+from itertools import takewhile
+from typing import NamedTuple
+
+from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import EncodedBatch
+from kvstore.server.recovery.part_reader import PartReader
+from kvstore.server.recovery.replay import entry_time, open_store, replay
+from kvstore.state.command import encode_batch
+from raft.types import Entry
+
+
+class Stop(Enum):
+    """Where a replay has stopped."""
+
+    AFTER_ENTRY = auto()  # at the target, which is the end of an entry
+    WITHIN_ENTRY = auto()  # at the target, with only the first requests of the last entry applied
+    END_OF_LOG = auto()  # the entries ran out, and nothing shows that the target was reached
+
+
+class _RequestPosition(NamedTuple):
+    entry_index: int
+    requests_before: int  # within that entry
+
+
+async def replay_to_index(store: MvccStore, reader: PartReader, before_index: int) -> Stop:
+    await replay(store, reader.batches(store, before_index))
+    return Stop.AFTER_ENTRY if store.applied_index + 1 == before_index else Stop.END_OF_LOG
+
+
+async def replay_to_time(store: MvccStore, reader: PartReader, time: int) -> Stop:
+    """Apply the entries up to `time`, which is a cluster time in nanoseconds."""
+    await replay(store, _batches_until(store, reader, time))
+    has_later_entry = bool(reader.parts) and store.applied_index < reader.parts[-1].last
+    return Stop.AFTER_ENTRY if has_later_entry else Stop.END_OF_LOG
+
+
+def _batches_until(store: MvccStore, reader: PartReader, time: int) -> Iterator[list[Entry]]:
+    # After a time correction, entry times can be out of order. So everything up to the end of the last part that is not
+    # after `time` is due, whatever the times of the single entries.
+    due_index = max([part.last for part in reader.parts if part.time <= time], default=0)
+
+    def is_due(entry: Entry) -> bool:
+        if entry.index <= due_index:
+            return True
+        cluster_time = entry_time(entry) - read_offset(store)  # less the corrections that have been applied so far
+        return cluster_time <= time
+
+    for batch in reader.batches(store):
+        due_entries = list(takewhile(is_due, batch))
+        yield due_entries
+        if len(due_entries) < len(batch):
+            return
+
+
+async def replay_to_revision(store: MvccStore, reader: PartReader, revision: int) -> Stop:
+    """Apply everything before the request that created the next revision."""
+    next_request = await _find_request(store, reader, revision + 1)
+    if next_request is not None:
+        await replay(store, _batches_before(store, reader, next_request))
+        return Stop.WITHIN_ENTRY
+    await replay(store, reader.batches(store))
+    return Stop.AFTER_ENTRY if store.current_revision == revision else Stop.END_OF_LOG
+
+
+async def _find_request(store: MvccStore, reader: PartReader, revision: int) -> _RequestPosition | None:
+    """Find the request that creates `revision`, if it was shipped. That takes a trial replay on a copy of the store."""
+    trial_folder = store.engine.path.with_name("trial")
+    store.engine.freeze(trial_folder)  # makes the copy
+    async with open_store(trial_folder) as trial:
+        await replay(trial, reader.batches(trial), until=lambda: trial.current_revision >= revision)
+        creation = Records(trial).of(revision) if trial.current_revision >= revision else None
+    shutil.rmtree(trial_folder)
+    if creation is None:
+        return None
+    entry, request = creation
+    return _RequestPosition(entry_index=entry.index, requests_before=request.sub)
+
+
+def _batches_before(store: MvccStore, reader: PartReader, request: _RequestPosition) -> Iterator[list[Entry]]:
+    index, count = request
+    for batch in reader.batches(store, before_index=index + 1):
+        yield [_with_first_requests(entry, count) if entry.index == index else entry for entry in batch]
+
+
+def _with_first_requests(entry: Entry, count: int) -> Entry:
+    """Return the entry with only its first `count` requests."""
+    batch = EncodedBatch.FromString(entry.data)
+    time = batch.time if count else 0  # an entry without requests has no time
+    return Entry(entry.index, entry.term, encode_batch(time, batch.requests[:count]))

@@ -1,0 +1,116 @@
+"""How far the shipped log reaches, and how far it lags behind this member's writes.
+
+The lag counts what the files at the destination can restore, not what was uploaded. If they reach entry 150, and entry
+151 was written 5 s ago, the lag is 5 s. In an idle cluster it is 0, however old the last file is.
+
+Entries have *log times*, and shipped files have *cluster times*, which are lower by what operators have corrected.
+Both are in nanoseconds.
+"""
+
+from typing import Final, NamedTuple, final
+
+from kvstore.backup.complete.timeline import started_at
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.server.recovery.coverage import Coverage
+from kvstore.server.recovery.destinations import Destination
+from kvstore.server.recovery.parts import applied_entries
+from kvstore.server.recovery.replay import entry_time
+from kvstore.server.recovery.writer import TimelineWriter
+from kvstore.server.replica import Replica
+from raft.storage.base import LogStorage
+
+STALE_SECONDS: Final = 60.0  # a longer lag counts as stale; the alert KvstoreLogShippingLags uses the same limit
+# The smallest lag that is reported while some write cannot be restored. A lag of 0 means that every write can be.
+LAG_SECONDS_MIN: Final = 0.001
+
+
+class _NextWrite(NamedTuple):
+    """The first write after a log index."""
+
+    after_index: int = 0
+    log_time: int = 0
+
+
+@final
+class ShippingProgress:
+    def __init__(self, replica: Replica, storage: LogStorage, destination: Destination) -> None:
+        self._replica = replica
+        self._storage = storage
+        self._destination = destination
+        self._started_at = replica.now()
+        self.coverage: Coverage | None = None  # the listed files; None until the cluster has a shipped log
+        self.writer: TimelineWriter | None = None  # set while this member is the one that ships
+        self._cached_write = _NextWrite()  # saves reading the Raft log again while shipping is stuck
+
+    def track(self, coverage: Coverage | None) -> None:
+        """Switch to another shipped log."""
+        self.coverage = coverage
+        self._cached_write = _NextWrite()
+
+    @property
+    def shipped_index(self) -> int:
+        """The log index after which entries may still have to be shipped."""
+        if self.writer is not None:
+            return self.writer.shipped_index
+        if self.coverage is not None:
+            return self.coverage.chain.next_part_after
+        return 0
+
+    @property
+    def restorable_time(self) -> int:
+        """The cluster time of the newest state that can be restored, or 0 if none is known."""
+        if self.coverage is None or self.coverage.chain.last_restorable_file is None:
+            return 0
+        return self.coverage.chain.last_restorable_file.time
+
+    def lag_seconds(self) -> float:
+        """Return the age of the oldest applied write that cannot be restored, or 0 if there is none."""
+        replica = self._replica
+        coverage = self.coverage
+        if self._destination.is_unconfirmed or coverage is None or coverage.listed_at is None:
+            return replica.now() - self._started_at  # nothing is known to be restorable
+
+        lag = 0.0
+        since = self._unrestorable_since(coverage)
+        if since is not None:
+            lag = max((replica.log_time() - since) / 1e9, LAG_SECONDS_MIN)
+
+        unlisted_seconds = replica.now() - coverage.listed_at
+        is_listing_overdue = unlisted_seconds > max(STALE_SECONDS, 2 * coverage.listing_seconds)
+        if is_listing_overdue:
+            return max(lag, unlisted_seconds)  # the files may have been lost at any time since the last listing
+        return lag
+
+    def _unrestorable_since(self, coverage: Coverage) -> int | None:
+        """Return the log time of the oldest write that cannot be restored, or None if there is none."""
+        last_file = coverage.chain.last_restorable_file
+        if last_file is None:  # count from the beginning of the shipped log
+            return self._to_log_time(started_at(coverage.timeline.name))
+        safe_index = coverage.chain.restorable_index
+        if self.writer is not None:
+            safe_index = min(safe_index, self.writer.shipped_index)
+        if safe_index >= self._replica.store.applied_index:
+            return None
+        return self._first_write_time_after(safe_index, last_file.time)
+
+    def _first_write_time_after(self, index: int, last_file_time: int) -> int | None:
+        if self._cached_write.after_index == index:
+            return self._cached_write.log_time
+
+        store = self._replica.store
+        entries = applied_entries(self._storage, store, index + 1, store.applied_index)
+        if not entries:  # the Raft log no longer has them, so the last restorable state is the best estimate
+            return self._to_log_time(last_file_time)
+        for entry in entries:
+            log_time = entry_time(entry)
+            if log_time:  # an entry without requests has no time
+                self._cached_write = _NextWrite(index, log_time)
+                return log_time
+        return None
+
+    def _to_log_time(self, cluster_time: int) -> int:
+        return cluster_time + read_offset(self._replica.store)
+
+
+def is_stale(lag_seconds: float) -> bool:
+    return lag_seconds > STALE_SECONDS

@@ -1,0 +1,152 @@
+"""Restores the latest backed-up state into a member without data, for --backup-on-bootstrap=restore.
+
+Each member restores by itself, once it has seen that no initial member has the old data (bootstrap.py). All members
+choose the same state, because the old cluster no longer ships to its *timeline*, the folder with its log. Members that
+chose different states would get different cluster ids.
+
+Members that were added to the old cluster later may still have data. Only the restored state names them, so they are
+queried after the restore and before its result is used.
+"""
+
+import asyncio
+import shutil
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple, final
+
+import structlog
+
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.catalog import Catalog, Summary, read_catalog
+from kvstore.backup.complete.codec import BackupError, read_keys
+from kvstore.backup.complete.timeline import cluster_of
+from kvstore.common.times import shown_ns
+from kvstore.server.data.layout import RESTORED_DIRECTORY, BootstrapError
+from kvstore.server.data.restore import TOKENS_REPEAT, Restored, RestoreError
+from kvstore.server.members.auto_join import POLL_SECONDS
+from kvstore.server.members.auto_join import look as query_views
+from kvstore.server.members.leader_calls import ChannelFactory
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
+from kvstore.server.recovery.new_cluster import Meter, restore_from
+from kvstore.server.recovery.point_in_time import WARNING, Target, log_source
+from kvstore.server.recovery.replay import open_store
+from kvstore.settings.config import ServerConfig
+from kvstore.state.cluster.members import ClusterTable, Member
+
+log = structlog.get_logger(__name__)
+
+SURVIVOR_POLLS: Final = 30  # how many times to poll the old cluster's members, which may be starting
+BUMP_REVISION: Final = 1_000_000_000  # added to the restored revision, since clients may remember lost revisions
+NO_CLUSTER: Final = 0  # the cluster id that a process without data reports
+RECOVERY_GUIDE: Final = "docs/operations/disaster-recovery.md"
+
+
+class _Result(NamedTuple):
+    restored: Restored
+    origin: Summary  # the timeline from which the state was restored
+    former_members: list[Member]
+
+
+async def restore_unattended(
+    config: ServerConfig, root: Bucket, peer_cluster: int, channel_factory: ChannelFactory
+) -> None:
+    """Restore the latest state in `root` into RESTORED_DIRECTORY. Raises BootstrapError.
+
+    `peer_cluster` is the cluster id of the peers that have already restored, or NO_CLUSTER.
+    """
+    folder = config.data_dir / RESTORED_DIRECTORY
+    unchecked = folder.with_suffix(".unchecked")
+    remove_unchecked = partial(shutil.rmtree, unchecked, ignore_errors=True)
+    try:
+        await in_daemon_thread(remove_unchecked)
+        result = await in_daemon_thread(
+            lambda: _restore_latest(replace(config, data_dir=unchecked), root, peer_cluster)
+        )
+        if peer_cluster == NO_CLUSTER:  # no peer has restored yet, so make sure that the old cluster is gone
+            await _check_survivors(config, result.former_members, result.restored.cluster_id, channel_factory)
+            await _check_not_growing(result.origin)
+        elif result.restored.cluster_id != peer_cluster:
+            raise RestoreError(f"the other members belong to cluster {peer_cluster:x}, which began with another state")
+    except (BackupError, RestoreError) as error:
+        await in_daemon_thread(remove_unchecked)
+        raise BootstrapError(f"cannot restore unattended ({RECOVERY_GUIDE}): {error}") from error
+    unchecked.rename(folder)
+    log.info("restored the cluster", keys=result.restored.loaded.keys, until=shown_ns(result.origin.newest.time))
+
+
+def _restore_latest(config: ServerConfig, root: Bucket, peer_cluster: int) -> _Result:
+    """Create `config.data_dir` with the latest state. Blocks."""
+    catalog = read_catalog(root.location)
+    if peer_cluster != NO_CLUSTER:
+        # This member must restore the same state as its peers did, and not a backup that they have made since.
+        catalog = _without_cluster(catalog, peer_cluster)
+    origin = catalog.choose()
+    log.warning("this member has no data, so it restores the latest state", timeline=origin.name)
+
+    source = _LatestState(config, catalog, origin)
+    restored, _ = restore_from(config, source.rebuild, BUMP_REVISION, catalog.ends())
+    if restored.repeats_tokens:
+        log.warning(TOKENS_REPEAT)
+    return _Result(restored, origin, source.former_members)
+
+
+def _without_cluster(catalog: Catalog, excluded_id: int) -> Catalog:
+    timelines = [timeline for timeline in catalog.timelines if cluster_of(timeline.name) != excluded_id]
+    files = [file for file in catalog.files if file.header.cluster_id != excluded_id]
+    return replace(catalog, timelines=timelines, files=files)
+
+
+@final
+class _LatestState:
+    """Rebuilds a timeline's latest store, and remembers its members, which the restore then replaces."""
+
+    def __init__(self, config: ServerConfig, catalog: Catalog, origin: Summary) -> None:
+        self._config = config
+        self._catalog = catalog
+        self._origin = origin
+        self.former_members: list[Member] = []
+
+    async def rebuild(self, folder: Path) -> list[str]:
+        """Create the store in `folder`, and return notes for the operator."""
+        keys = read_keys(self._config.backup_key_file)
+        latest = Target()
+        source = log_source(self._catalog, self._origin, latest, keys, Meter())
+        notes = await source(folder)
+        for note in notes:
+            if note.startswith(WARNING):
+                log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
+        async with open_store(folder) as store:
+            self.former_members = ClusterTable(store).members()
+        return notes
+
+
+async def _check_survivors(
+    config: ServerConfig, former_members: list[Member], restored_cluster: int, channel_factory: ChannelFactory
+) -> None:
+    """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
+    initial = dict(config.initial_cluster)
+    added_by_url = {
+        member.peer_urls[0]: member for member in former_members if member.peer_urls not in initial.values()
+    }
+    voters = [member for member in former_members if not member.is_learner]
+    # Skip a former member that has the same name as an initial member: it has only changed its address.
+    possible_voters = [url for url, member in added_by_url.items() if member in voters and member.name not in initial]
+
+    for _ in range(SURVIVOR_POLLS):
+        responses = await query_views(tuple(added_by_url), channel_factory)
+        for url, view in responses.items():
+            if view.cluster_id not in (NO_CLUSTER, restored_cluster):
+                raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
+        unreachable = [url for url in possible_voters if url not in responses]
+        could_be_majority = len(unreachable) > len(voters) // 2
+        if not could_be_majority:
+            return
+        await asyncio.sleep(POLL_SECONDS)
+    raise RestoreError(f"the former members at {', '.join(unreachable)} are unreachable, and may still be serving")
+
+
+async def _check_not_growing(origin: Summary) -> None:
+    newer_parts = await in_daemon_thread(lambda: origin.timeline.parts(after=origin.end.entry))
+    if newer_parts:
+        raise RestoreError(f"{origin.name} is still growing, so its cluster is running")
