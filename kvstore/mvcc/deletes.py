@@ -34,8 +34,8 @@ async def delete_keys(group: WriteGroup, low: bytes, high: bytes | None, on_dele
     budget = group.budget()
     scan = KeyScan(group, low, high, _CHUNK)
     # Earlier changes of this request, or earlier deletions of the write group, leave less room for a small delete.
-    small_keys_max = BIG_DELETE - max(group.request_changes, len(group.deleted_keys))
-    small_bytes_max = BIG_DELETE_BYTES - group.deleted_bytes
+    small_keys_max = BIG_DELETE - max(group.request_changes, len(group.latest.deleted_keys))
+    small_bytes_max = BIG_DELETE_BYTES - group.latest.deleted_bytes
     buffered: list[Chunk] = []
     count = 0
     size = 0
@@ -92,7 +92,7 @@ class _BigDelete:
         """Remove the range [low, high), and return the number of deleted keys."""
         self._group.mark_range_empty(low, high)
         await self._writer.write()
-        self._group.clear(low, high)  # adds the range tombstone
+        self._group.finish_big_delete(low, high)  # adds the range tombstone
         return self._count
 
 
@@ -132,7 +132,9 @@ class _Revocation:
                 group.deletes += 1
 
             # Count the whole write group, since revoking many small leases is as much work as revoking a large one.
-            if group.deleted_bytes + self._size > BIG_DELETE_BYTES or group.changed_keys + len(self._keys) > BIG_DELETE:
+            total_bytes = group.latest.deleted_bytes + self._size
+            total_keys = len(group.latest.overlay) + len(self._keys)
+            if total_bytes > BIG_DELETE_BYTES or total_keys > BIG_DELETE:
                 self._is_big = True
             is_buffer_full = self._size > BIG_DELETE_BYTES or len(self._keys) >= _CHUNK
             if self._is_big and is_buffer_full:
@@ -145,14 +147,14 @@ class _Revocation:
         if self._is_big:
             await self._flush_buffer()
             await self._writer.write()
-            group.hide_lease(self._lease)
+            group.finish_big_revoke(self._lease)
             group.leases.finish_large_revoke(self._lease, revision=group.ended[self._lease])
         else:
             await _delete_each(group, self._keys, self._kvs, self._budget)
             group.leases.finish_small_revoke(self._lease)
 
     async def _flush_buffer(self) -> None:
-        self._group.mark_keys_stale(self._keys)  # prepares them for `hide_lease`
+        self._group.latest.mark_stale(self._keys)  # prepares them for `finish_big_revoke`
         await self._writer.add(self._keys, self._kvs)
         self._keys = []
         self._kvs = []

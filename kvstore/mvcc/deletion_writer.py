@@ -10,6 +10,7 @@ import asyncio
 from typing import Final, final
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.bulk_rows import event_row_list, version_row_list
 from kvstore.mvcc.encoding import delete_events
 from kvstore.mvcc.engine.table_file import TableFile
 from kvstore.mvcc.slices import Budget
@@ -61,7 +62,7 @@ class DeletionWriter:
         else:
             for keys, first_sub in self._chunks:
                 await engine.hold_merges()
-                group.put_deletions(keys, first_sub)
+                group.history.add_deletions(keys, group.current_revision + 1, first_sub)
                 await group.spill_if_large(self._budget)
                 await self._budget.pause_if_spent()
         self._chunks = []
@@ -79,15 +80,15 @@ class DeletionWriter:
             await asyncio.gather(store.engine.flush(), self._fill(file))
             await file.finish()
             store.engine.ingest(file)
-        group.count_spilled(self._size)
+        group.history.count_spilled(self._size)
 
     async def _fill(self, file: TableFile) -> None:
         """Add the rows in the sorted order that a table file needs: all events, and then all versions."""
         revision = self._group.current_revision + 1
         encoded_revision = varint(revision)
         for keys, first_sub in self._chunks:
-            file.add(schema.event_rows(revision, first_sub, len(keys)), delete_events(keys, encoded_revision))
+            file.add(event_row_list(revision, first_sub, len(keys)), delete_events(keys, encoded_revision))
             await self._budget.pause_if_spent()
         for keys, first_sub in self._chunks:
-            file.add(schema.version_keys(keys, revision, first_sub), [schema.TOMBSTONE] * len(keys))
+            file.add(version_row_list(keys, revision, first_sub), [schema.TOMBSTONE] * len(keys))
             await self._budget.pause_if_spent()

@@ -1,7 +1,7 @@
 """Events: what happened at each revision. Watches catch up from here, and reads of old revisions find values here.
 
 Apply encodes an event once. The same bytes are stored, sent to watchers and read back. Compaction does not remove
-events, since the history needs them; that a watch may not begin before the compact revision is a rule of watch/hub.py.
+events, since the history needs them; that a watch may not begin before the compact revision is a rule of watch/.
 
 A change is identified by its revision and its `sub`, which is its position within that revision.
 """

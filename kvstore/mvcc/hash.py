@@ -12,7 +12,7 @@ from zlib import crc32
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
-from kvstore.mvcc.range_hash import LiveRows
+from kvstore.mvcc.key_hash import LiveRows
 from kvstore.mvcc.reads.range import check_revision
 from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import Reader

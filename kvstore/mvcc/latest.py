@@ -1,8 +1,11 @@
-"""Finds the live keys in `latest`, skipping the stale rows that a large revoke leaves behind (leases.py).
+"""Scans of the live keys. They read the table `latest`, which has a row with the current KeyValue of each key.
 
-The rows of `latest` hold the current KeyValue of each key. Revoking a lease with very many keys does not delete their
-rows at once. It records the lease as *ended*, and readers ignore these *stale* rows until they are removed in the
-background.
+Revoking a lease with very many keys does not delete their rows at once. The rows become *stale*: readers skip them
+until they are removed in the background. For example, after lease 7 was revoked at revision 90:
+
+    key a, lease 7, written at revision 80     stale
+    key b, no lease                            live
+    key c, lease 7, written at revision 95     live, since the ID was granted again
 """
 
 from abc import ABC, abstractmethod
@@ -13,8 +16,7 @@ from kvstore.mvcc.engine import Engine
 from kvstore.mvcc.scans import Scan
 from kvstore.pb.kv_pb2 import KeyValue
 
-# Maps each lease with stale rows (leases.py) to the revision of its revoke, or to 0 if only its index rows are stale.
-# The dict is replaced, never modified.
+# Maps a lease's ID to the revision up to which the rows of its keys are stale. The dict is replaced, never modified.
 StaleLeases = dict[int, int]
 
 
@@ -39,17 +41,16 @@ NOWHERE: Final = StaleRange(b"\xff", b"")
 ANYWHERE: Final = StaleRange(b"", b"\xff")
 
 
-def hides(ended: StaleLeases, kv: bytes) -> bool:
-    """Whether this row of `latest` is one that a large revoke has left behind."""
+def hides(stale_leases: StaleLeases, kv: bytes) -> bool:
+    """Whether one of the stale leases hides this encoded KeyValue from readers."""
     message = KeyValue.FromString(kv)
-    revoked_at = ended.get(message.lease)
-    # A newer row belongs to a lease that was granted again with the same ID.
-    return revoked_at is not None and message.mod_revision <= revoked_at
+    stale_until = stale_leases.get(message.lease)
+    return stale_until is not None and message.mod_revision <= stale_until
 
 
-def load_ended(engine: Engine) -> StaleLeases:
+def load_stale_leases(engine: Engine) -> StaleLeases:
     rows = engine.scan(schema.META_ENDED, schema.after(schema.META_ENDED)).rest()
-    return {schema.row_lease(row): schema.unpack_u64(value) for row, value in rows}
+    return {schema.lease_id_in(row): schema.unpack_u64(value) for row, value in rows}
 
 
 class LatestScan(ABC):
@@ -63,34 +64,34 @@ class LatestScan(ABC):
         """Whether the scan has returned all rows."""
 
     @abstractmethod
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        """Return up to `count` pairs of row key and encoded KeyValue. An empty result does not mean `done`."""
+    def rows(self, limit: int) -> list[tuple[bytes, bytes]]:
+        """Return up to `limit` pairs of row key and encoded KeyValue. An empty result does not mean `done`."""
 
-    def count(self, count: int) -> int:
-        """Skip up to `count` keys, and return how many were skipped. A result of 0 does not mean `done`."""
-        return len(self.rows(count))
+    def count(self, limit: int) -> int:
+        """Like `rows`, but return only the number of rows. A result of 0 does not mean `done`."""
+        return len(self.rows(limit))
 
 
 @final
 class StoredScan(LatestScan):
     """Scans the live keys stored in `latest`, skipping the stale rows of large revokes."""
 
-    def __init__(self, scan: Scan, ended: StaleLeases) -> None:
+    def __init__(self, scan: Scan, stale_leases: StaleLeases) -> None:
         self._scan = scan
-        self._ended = ended
-        self.is_unfiltered = not ended
+        self._stale_leases = stale_leases
+        self.is_unfiltered = not stale_leases
 
     @property
     def done(self) -> bool:
         return self._scan.done
 
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        rows = self._scan.rows(count)
+    def rows(self, limit: int) -> list[tuple[bytes, bytes]]:
+        rows = self._scan.rows(limit)
         if self.is_unfiltered:
             return rows
-        return [(row, kv) for row, kv in rows if not hides(self._ended, kv)]
+        return [(row, kv) for row, kv in rows if not hides(self._stale_leases, kv)]
 
-    def count(self, count: int) -> int:
+    def count(self, limit: int) -> int:
         if self.is_unfiltered:
-            return len(self._scan.keys(count))
-        return len(self.rows(count))
+            return len(self._scan.keys(limit))
+        return len(self.rows(limit))

@@ -64,7 +64,7 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
     budget = reader.budget()
     scan = reader.scan(schema.LEASE, schema.after(schema.LEASE))
     while rows := scan.rows(_CHUNK):
-        yield [(schema.row_lease(row), decode_row(value)) for row, value in rows]
+        yield [(schema.lease_id_in(row), decode_row(value)) for row, value in rows]
         await budget.pause_if_spent()
 
 
@@ -171,7 +171,7 @@ class LeaseOverlay:
                     batch.delete(schema.leased_row(lease, key))
 
         for lease, revision in self._leases_to_sweep().items():
-            batch.put(schema.ended_row(lease), schema.pack_u64(revision))
+            batch.put(schema.stale_lease_row(lease), schema.pack_u64(revision))
 
     @property
     def _has_changes(self) -> bool:
@@ -247,7 +247,7 @@ class LeaseSweeper:
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
         for lease, revision in unswept.items():
-            batch.put(schema.ended_row(lease), schema.pack_u64(revision))
+            batch.put(schema.stale_lease_row(lease), schema.pack_u64(revision))
         store.write(batch)
         store.ended = unswept
         if not unswept:

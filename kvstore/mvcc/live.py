@@ -1,22 +1,18 @@
 """The size that the quota counts, known at any moment without reading rows.
 
-It is what clients can still read: the keys as they were at the compact revision, and every change since. Older history
-does not count, and a value counts once although `latest` may hold it too.
+The quota counts what clients can still read: the keys as they were at the compact revision, and every change since.
+So every write updates two sums of bytes, `keys` and `written`, and a compaction saves them as the new base:
 
-    total  =  keys and leases as of the compact revision  +  rows of `versions` and `events`, and leases, written since
+                              keys   written   base_keys   base_written   total
+    put a value of 100 bytes   100       100           0              0     100
+    overwrite it               100       200           0              0     200
+    compact                    100       200         100            200     100
 
-Every write updates two sums: the size of the live keys (`keys`), and the size of all rows ever written (`written`).
-Compacting to revision C needs both sums as of C. For that, the store saves a copy of them, called a *size mark*, for
-every 64 KiB written, as far back as the history goes. Unless C is the newest revision, the last mark at or before C is
-used. Bytes written between that mark and C keep counting until the next compaction.
+Compacting to a past revision needs the sums as of that revision. So the store saves a copy of them, a *size mark*, for
+every 64 KiB written. The compaction uses the last mark at or before its revision.
 
-The marks also give the size of the retained history: what was written between F, its first revision, and C.
-
-    m live            -> keys, written, and both as of the compact revision
-    m live/ ~REVISION -> keys, written              a mark
-
-These rows depend slightly on how entries were grouped, so they may differ between members. Apply therefore never bases
-a decision on them.
+The sums depend slightly on how log entries were batched, so they may differ between members. Applying an entry
+therefore never bases a decision on them.
 """
 
 from struct import Struct
@@ -31,15 +27,25 @@ from kvstore.mvcc.scans import Scan
 KEY_BYTES: Final = 64  # added to the size of each live KeyValue, for the keys of its rows
 LEASE_BYTES: Final = 64
 MARK_BYTES: Final = 64 << 10
-# The sizes (`keys`, `written`) that stand for a missing mark. `LiveBytes.compacted` ignores them because of the -1.
-NO_MARK: Final = (0, -1)
 _CHUNK: Final = 1024
 
 _LIVE: Final = Struct(">qqqq")
 _MARK: Final = Struct(">qq")
 
 
+class SizeMark(NamedTuple):
+    """`LiveBytes.keys` and `LiveBytes.written` as of some revision."""
+
+    key_bytes: int
+    written_bytes: int
+
+
+NO_MARK: Final = SizeMark(key_bytes=0, written_bytes=-1)  # stands for a missing mark
+
+
 class LiveBytes(NamedTuple):
+    """The store's sizes, all in bytes."""
+
     keys: int = 0  # the size of the live keys and the leases
     written: int = 0  # the size of all rows written since the store was created
     base_keys: int = 0  # `keys` and `written` at the compact revision, or shortly before it
@@ -49,18 +55,17 @@ class LiveBytes(NamedTuple):
     def total(self) -> int:
         return self.base_keys + self.written - self.base_written
 
-    def compacted(self, mark: tuple[int, int]) -> "LiveBytes":
-        """Return the sizes after a compaction. `mark` is (`keys`, `written`) as of the compact revision."""
-        keys, written = mark
-        if written < self.base_written:  # there is no mark, or it is older than the current base
+    def compacted(self, mark: SizeMark) -> "LiveBytes":
+        """Return the sizes after a compaction to the revision of `mark`. The base never moves back."""
+        if mark == NO_MARK or mark.written_bytes < self.base_written:
             return self
-        return self._replace(base_keys=keys, base_written=written)
+        return self._replace(base_keys=mark.key_bytes, base_written=mark.written_bytes)
 
     def put(self, batch: WriteBatch, before: "LiveBytes", revision: int) -> None:
         """Add these sizes to the batch that commits `revision`. Also store a size mark for every MARK_BYTES written."""
         batch.put(schema.META_LIVE, _LIVE.pack(*self))
         if self.written // MARK_BYTES > before.written // MARK_BYTES:
-            put_mark(batch, revision, self.keys, self.written)
+            put_mark(batch, revision, SizeMark(self.keys, self.written))
 
 
 def rows_bytes(batch: WriteBatch) -> int:
@@ -82,25 +87,25 @@ def load_live(engine: Engine) -> LiveBytes:
     return LiveBytes(keys=keys_bytes, base_keys=keys_bytes)
 
 
-def put_mark(batch: WriteBatch, revision: int, keys: int, written: int) -> None:
-    batch.put(schema.live_mark_row(revision), _MARK.pack(keys, written))
+def put_mark(batch: WriteBatch, revision: int, mark: SizeMark) -> None:
+    batch.put(schema.live_mark_row(revision), _MARK.pack(mark.key_bytes, mark.written_bytes))
 
 
 def delete_marks(batch: WriteBatch, engine: Engine, revision: int) -> None:
     """Delete old size marks, keeping the newest one at or before `revision` and all later ones."""
     # Marks sort newest first. So the scan finds the one to keep, if there is any, and all rows after it are older.
-    for kept_row in engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).keys(1):
+    kept_row = engine.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END).first()
+    if kept_row is not None:
         batch.delete_range(kept_row + b"\0", schema.LIVE_MARKS_END)
 
 
-def mark_at(scan: Scan) -> tuple[int, int]:
-    """Return the sizes (`keys`, `written`) last recorded at or before a revision, or NO_MARK.
+def mark_at(scan: Scan) -> SizeMark:
+    """Return the mark at the scan's position, or NO_MARK.
 
-    `scan` must start at that revision's `live_mark_row`.
+    A scan from `live_mark_row(revision)` gives the last mark at or before that revision.
     """
     rows = scan.rows(1)
     if not rows:
         return NO_MARK
-    _, mark = rows[0]
-    keys, written = _MARK.unpack(mark)
-    return keys, written
+    _, encoded = rows[0]
+    return SizeMark(*_MARK.unpack(encoded))

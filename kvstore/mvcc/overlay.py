@@ -1,17 +1,11 @@
-"""Scans within a write group: the live keys of the database, merged with the group's uncommitted changes.
+"""Scans the live keys of the database, merged with an *overlay* of uncommitted puts and deletes.
 
-A stored row is the byte "l" and a key, and holds that key's current KeyValue. The row is *dead* if the group has
-overwritten or deleted the key, or if its lease was revoked. An interval is *empty* if it has only dead rows or none.
+A stored row is the byte "l" and a key, and holds that key's current KeyValue. The row is *dead* if the key is in the
+overlay, or if its lease was revoked. An interval is *empty* if it has only dead rows or none.
 
 One log entry can scan the same range thousands of times, so a scan must cost in proportion to the keys that it returns.
-For example, the database has the keys a to z, and the group has deleted b to y. The first scan reads 26 rows, and
+For example, the database has the keys a to z, and the overlay deletes b to y. The first scan reads 26 rows, and
 remembers the gap between a and z as empty. Later scans read only two rows.
-
-RocksDB's own tombstones are invisible to a scan, and only make it slow. So after a slow step, all gaps between its rows
-are remembered. That changes no result.
-
-A set of intervals is a sorted list of their bounds: [b, d, m, p] stands for [b, d) and [m, p). So a row lies within an
-interval if it would be inserted at an odd position.
 """
 
 from bisect import bisect_left, bisect_right
@@ -19,142 +13,136 @@ from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.intervals import Intervals, add_interval, covers, first_uncovered
 from kvstore.mvcc.latest import LatestScan
 from kvstore.mvcc.slices import Clock
 
-_STEP_NS: Final = 100_000  # a step is slow if it takes longer than this plus _ROW_NS for each row
+__all__ = ["Overlay", "OverlayScan", "UnchangedRows", "add_interval", "covers"]
+
+Overlay = dict[bytes, bytes | None]  # key -> its new KeyValue, or None if it was deleted
+_Row = tuple[bytes, bytes]  # a row key and its KeyValue
+
+_READ_NS: Final = 100_000  # a read is slow if it takes longer than this plus _ROW_NS for each row
 _ROW_NS: Final = 10_000
 
 
-def add_interval(intervals: list[bytes], low: bytes, high: bytes) -> None:
-    """Add [low, high) to a set of intervals, and join it with those that it touches."""
-    if low >= high:
-        return
-    first = bisect_left(intervals, low)
-    last = bisect_right(intervals, high)
-
-    # At an odd position, the new bound lies within an existing interval. That interval's bound is kept instead.
-    bounds = []
-    if first % 2 == 0:
-        bounds.append(low)
-    if last % 2 == 0:
-        bounds.append(high)
-    intervals[first:last] = bounds
-
-
-def covers(intervals: list[bytes], row: bytes) -> bool:
-    return bisect_right(intervals, row) % 2 == 1
-
-
 @final
-class OverlayScan(LatestScan):
-    """Scans the stored keys merged with a write group's changes. The group must not change during the scan.
-
-    `overlay` maps each changed key to its KeyValue, or to None if deleted. `written` is the sorted list of its live
-    keys. `empty_intervals` lists the intervals known to be empty, and the scan adds those that it finds.
-    """
+class UnchangedRows:
+    """Reads the stored rows that are not dead. It skips `empty_intervals`, and adds those that it finds."""
 
     def __init__(
         self,
-        scan_stored: Callable[[bytes, bytes], LatestScan],
-        overlay: dict[bytes, bytes | None],
-        written: list[bytes],
-        empty_intervals: list[bytes],
+        open_scan: Callable[[bytes, bytes], LatestScan],
+        overlay: Overlay,
+        empty_intervals: Intervals,
         low: bytes,
         high: bytes | None,
         clock: Clock,
     ) -> None:
-        self._clock = clock
-        self._open_stored_scan = scan_stored
+        self._open_scan = open_scan
         self._overlay = overlay
-        self._written_keys = written
-        # The positions in `written` of the keys that this scan has yet to return.
-        self._next_written = bisect_left(written, low)
-        self._written_end = len(written) if high is None else bisect_left(written, high)
         self._empty_intervals = empty_intervals
-        self._next_row, self._end_row = schema.latest_rows(low, high)  # the stored rows that are not read yet
-        # The current scan of stored rows. It ends at `_scan_end`, where the next interval without live rows begins.
-        self._stored_scan: LatestScan | None = None
-        self._scan_end = self._end_row
-        self._gap_has_dead_rows = False  # whether rows after `_next_row` were read and skipped
-        self._buffered_rows: list[tuple[bytes, bytes]] = []  # rows that were read but not yet returned
+        self._clock = clock
+        self.next_row, self._end_row = schema.latest_rows(low, high)  # the rows that are not returned yet
+        self._scan: LatestScan | None = None
+        self._scan_end = self._end_row  # where `_scan` meets the next empty interval
+        self._gap_has_dead_rows = False  # whether rows after `next_row` were read and skipped
 
     @property
     def done(self) -> bool:
-        has_stored_rows = self._next_row < self._end_row or bool(self._buffered_rows)
-        has_written_keys = self._next_written < self._written_end
-        return not has_stored_rows and not has_written_keys
+        return self.next_row >= self._end_row
 
-    def _scan_to_next_empty_interval(self) -> LatestScan | None:
-        """Return a scan of the stored rows up to the next empty interval, or None if no rows are left."""
-        index = bisect_right(self._empty_intervals, self._next_row)
-        if index % 2:  # `_next_row` is within an empty interval, so skip to its end
-            self._next_row = self._empty_intervals[index]
-            index += 1
-        if self._next_row >= self._end_row:
-            return None
+    def read(self, limit: int) -> list[_Row]:
+        """Return up to `limit` rows. An empty result does not mean `done`."""
+        if self._scan is None:
+            self.next_row, self._scan_end = first_uncovered(self._empty_intervals, self.next_row, self._end_row)
+            if self.done:
+                return []
+            self._scan = self._open_scan(self.next_row, self._scan_end)
 
-        self._scan_end = self._end_row
-        if index < len(self._empty_intervals):
-            self._scan_end = min(self._empty_intervals[index], self._end_row)
-        return self._open_stored_scan(self._next_row, self._scan_end)
+        rows = self._read_from(self._scan, limit)
+        if self._scan.done:
+            add_interval(self._empty_intervals, self.next_row, self._scan_end)
+            self._begin_gap(self._scan_end)
+            self._scan = None
+        return rows
 
-    def _buffer_stored_rows(self, count: int) -> None:
-        """Read the next stored rows into `_buffered_rows`, and note the intervals that later scans can skip."""
-        if self._stored_scan is None:
-            self._stored_scan = self._scan_to_next_empty_interval()
-        if self._stored_scan is None:
-            return
-
+    def _read_from(self, scan: LatestScan, limit: int) -> list[_Row]:
         began = self._clock()
-        rows = self._stored_scan.rows(count)
-        is_slow = self._clock() - began > _STEP_NS + _ROW_NS * len(rows)
-        # Fewer rows than requested may mean that the scan skipped the stale rows of a revoked lease.
-        may_have_skipped_stale_rows = len(rows) < count and not self._stored_scan.is_unfiltered
-        remembers_all_gaps = may_have_skipped_stale_rows or is_slow
+        rows = scan.rows(limit)
+        # The scan does not say where it has skipped RocksDB's tombstones or the rows of revoked leases. If there is a
+        # sign of either, every gap is worth remembering.
+        is_slow = self._clock() - began > _READ_NS + _ROW_NS * len(rows)
+        may_have_skipped_revoked = len(rows) < limit and not scan.is_unfiltered
 
+        unchanged = self._without_changed(rows, remember_all_gaps=is_slow or may_have_skipped_revoked)
+        if may_have_skipped_revoked:  # the skipped rows may come after the last returned one
+            self._gap_has_dead_rows = True
+        return unchanged
+
+    def _without_changed(self, rows: list[_Row], remember_all_gaps: bool) -> list[_Row]:
+        """Leave out the rows whose keys are in the overlay, and remember the resulting gaps as empty."""
+        unchanged: list[_Row] = []
         for row, kv in rows:
             key = row[1:]
-            if key in self._overlay:  # the group has overwritten or deleted this row
+            if key in self._overlay:
                 self._gap_has_dead_rows = True
                 continue
-            if self._gap_has_dead_rows or remembers_all_gaps:
-                add_interval(self._empty_intervals, self._next_row, row)
-            self._buffered_rows.append((row, kv))
-            self._next_row = row + b"\0"
-            self._gap_has_dead_rows = False
-        if may_have_skipped_stale_rows:  # the skipped rows may come after the last returned one
-            self._gap_has_dead_rows = True
+            if self._gap_has_dead_rows or remember_all_gaps:
+                add_interval(self._empty_intervals, self.next_row, row)
+            unchanged.append((row, kv))
+            self._begin_gap(row + b"\0")
+        return unchanged
 
-        if self._stored_scan.done:
-            add_interval(self._empty_intervals, self._next_row, self._scan_end)
-            self._next_row = self._scan_end
-            self._stored_scan = None
-            self._gap_has_dead_rows = False
+    def _begin_gap(self, row: bytes) -> None:
+        self.next_row = row
+        self._gap_has_dead_rows = False
 
-    def rows(self, count: int) -> list[tuple[bytes, bytes]]:
-        if not self._buffered_rows and self._next_row < self._end_row:
-            self._buffer_stored_rows(count)
 
-        # To keep the result sorted, merge in the group's keys only up to the last stored row read so far.
-        merge_end_row = self._next_row
-        if len(self._buffered_rows) > count:
-            merge_end_row, _ = self._buffered_rows[count]
-        rows = self._buffered_rows[:count]
-        written_end = min(self._next_written + count, self._written_end)
-        for key in self._written_keys[self._next_written : written_end]:
+@final
+class OverlayScan(LatestScan):
+    """Merges the stored rows with `written_keys`, the overlay's live keys in order. Neither may change meanwhile."""
+
+    def __init__(
+        self, stored: UnchangedRows, overlay: Overlay, written_keys: list[bytes], low: bytes, high: bytes | None
+    ) -> None:
+        self._stored = stored
+        self._buffered: list[_Row] = []  # stored rows that were read but not yet returned
+        self._overlay = overlay
+        self._written_keys = written_keys
+        # The positions in `written_keys` of the keys that this scan has yet to return.
+        self._next_written = bisect_left(written_keys, low)
+        self._written_end = len(written_keys) if high is None else bisect_left(written_keys, high)
+
+    @property
+    def done(self) -> bool:
+        return self._stored.done and not self._buffered and self._next_written >= self._written_end
+
+    def rows(self, limit: int) -> list[_Row]:
+        if not self._buffered and not self._stored.done:
+            self._buffered = self._stored.read(limit)
+
+        # Later written keys must wait, since stored rows that are not read yet may precede them.
+        written = self._written_rows_before(self._stored.next_row, limit)
+        rows = sorted(self._buffered[:limit] + written)[:limit]
+        if rows:
+            self._advance_past(rows)
+        return rows
+
+    def _written_rows_before(self, end_row: bytes, limit: int) -> list[_Row]:
+        rows: list[_Row] = []
+        end = min(self._next_written + limit, self._written_end)
+        for key in self._written_keys[self._next_written : end]:
+            row = schema.LATEST + key
+            if row >= end_row:
+                break
             kv = self._overlay[key]
             assert kv is not None
-            row = schema.LATEST + key
-            if row >= merge_end_row:
-                break
             rows.append((row, kv))
-        rows.sort()
-        del rows[count:]
-
-        # Advance both sources past the rows that are returned.
-        if rows:
-            stored_count = bisect_right(self._buffered_rows, rows[-1])
-            del self._buffered_rows[:stored_count]
-            self._next_written += len(rows) - stored_count
         return rows
+
+    def _advance_past(self, rows: list[_Row]) -> None:
+        """Consume the merged `rows` from both inputs."""
+        stored_count = bisect_right(self._buffered, rows[-1])
+        del self._buffered[:stored_count]
+        self._next_written += len(rows) - stored_count

@@ -1,20 +1,18 @@
 """The rows that remember the outcomes of writes with an idempotency key.
 
-A *receipt* is the encoded outcome of one such write (state/receipts.py), with which a retry is answered.
+A *receipt* is the encoded outcome of one such write, with which a retry is answered. Its *name* is a generation (a
+period of time) followed by the idempotency key. So range deletions can remove a generation, however many keys it has.
 
-    i                    -> for each generation: its number, the size of its receipts, and the size of its responses
-    i s GENERATION HEAD  -> the receipts of the keys that begin with HEAD, each as LENGTHS TAIL RECEIPT
-    i k GENERATION KEY   -> a receipt that has its own row, because its shared row was full
-    i r GENERATION KEY   -> a response that is large or may hold values
+A row for each receipt would be expensive, so receipts share rows. Our clients begin their keys with a timestamp. The
+generation and these first bytes are the name's *head*, and the rest is its *tail*. So one millisecond needs one row.
 
-With one row for each idempotency key, reading and writing that row would be most of the key's cost. So rows are shared.
-A key is split into HEAD and TAIL, where HEAD is as long as the timestamp that a timed key begins with. The keys of one
-millisecond therefore share a row, and an entry needs only a few rows for all of its receipts.
-
-A generation is a period of log time. It comes first in a row's key, so deleting a generation takes one range deletion
-for each kind of row, however many keys it has. Nothing about a single key is held in memory.
+    SHARED + head      -> for each receipt with this head: both lengths, the tail, and the receipt
+    OVERFLOW + name    -> a receipt whose shared row was full
+    RESPONSES + name   -> a response that is large or may hold values
+    SIZES_ROW          -> for each generation: its number, the size of its receipts, and the size of its responses
 """
 
+from collections import defaultdict
 from struct import Struct
 from typing import Final, final
 
@@ -23,16 +21,17 @@ from rocksdict import WriteBatch
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 
+SIZES_ROW: Final = schema.RECEIPT
 SHARED: Final = schema.RECEIPT + b"s"
-RECEIPTS: Final = schema.RECEIPT + b"k"
+OVERFLOW: Final = schema.RECEIPT + b"k"
 RESPONSES: Final = schema.RECEIPT + b"r"
 GENERATION_BYTES: Final = 4
 # Size at which a shared row counts as full. It is low enough that RocksDB rarely moves such a row into a blob file.
 FULL_BYTES: Final = 3000
 
-# Where a receipt's name is split. The first part selects a shared row, and the rest selects the receipt in it.
-_HEAD_BYTES: Final = GENERATION_BYTES + 14  # the generation, and 14 bytes of the key
-_LENGTHS: Final = Struct(">II")  # the lengths of TAIL and of RECEIPT
+_TIMESTAMP_BYTES: Final = 14
+_HEAD_BYTES: Final = GENERATION_BYTES + _TIMESTAMP_BYTES
+_LENGTHS: Final = Struct(">II")  # the lengths of a tail and of its receipt
 _SIZES: Final = Struct(">4sQQ")  # a generation, the size of its receipts, and the size of its responses
 
 
@@ -40,32 +39,33 @@ _SIZES: Final = Struct(">4sQQ")  # a generation, the size of its receipts, and t
 class _Sizes:
     """The bytes that one generation's receipts and responses take."""
 
-    def __init__(self, receipts: int, responses: int) -> None:
+    def __init__(self, receipts: int = 0, responses: int = 0) -> None:
         self.receipts = receipts
         self.responses = responses
 
 
 @final
 class ReceiptRows:
-    """The stored receipts, plus the current write group's changes. A `name` is a generation + an idempotency key."""
+    """The stored receipts, plus the uncommitted changes, which `write` hands over."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
-        # Shared rows read so far, keyed by the first part of the name. A row that does not exist is cached as b"".
+        # Working copies of shared rows, by head. Lookups load them, `put_receipts` appends to them, and `write` stores
+        # them. A row that does not exist yet is empty.
         self._shared_rows: dict[bytes, bytes] = {}
         self._overflow_receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
         self._responses: dict[bytes, bytes] = {}
         self._expired_generations: list[bytes] = []  # the generations to delete at the commit
         self._drops_responses = False
-        self._sizes: dict[bytes, _Sizes] = {}  # by generation
+        self._sizes: dict[bytes, _Sizes] = defaultdict(_Sizes)  # by generation
         self.changed_bytes = 0  # the size of the receipts and responses that are not committed yet
         self._load()
         store.on_swap.append(self._load)  # called when a snapshot replaces the state
 
     def _load(self) -> None:
         self._shared_rows = {}
-        encoded_sizes = self._store.get(schema.RECEIPT) or b""
-        self._sizes = {}
+        encoded_sizes = self._store.get(SIZES_ROW) or b""
+        self._sizes.clear()
         for generation, receipts, responses in _SIZES.iter_unpack(encoded_sizes):
             self._sizes[generation] = _Sizes(receipts, responses)
         self._update_total()
@@ -80,7 +80,7 @@ class ReceiptRows:
         return self._sizes[generation].responses if generation in self._sizes else 0
 
     def receipt(self, name: bytes) -> bytes | None:
-        """Return the receipt of a name, or None. This also caches its shared row, which `put_receipts` relies on."""
+        """Return the receipt of a name, or None. This also loads its shared row, which `put_receipts` relies on."""
         head = name[:_HEAD_BYTES]
         tail = name[_HEAD_BYTES:]
         shared_row = self._shared_rows.get(head)
@@ -93,28 +93,27 @@ class ReceiptRows:
         if receipt is not None or len(shared_row) < FULL_BYTES:
             return receipt
         # The shared row is full, so the receipt may have a row of its own, uncommitted or stored.
-        row_key = RECEIPTS + name
+        row_key = OVERFLOW + name
         return self._overflow_receipts.get(row_key) or self._store.get(row_key)
 
     def is_stored(self, name: bytes) -> bool:
         """Whether a receipt is committed. Unlike `receipt`, this may be called outside of apply."""
         shared_row = self._store.get(SHARED + name[:_HEAD_BYTES]) or b""
-        return _find_receipt(shared_row, name[_HEAD_BYTES:]) is not None or self._store.get(RECEIPTS + name) is not None
+        return _find_receipt(shared_row, name[_HEAD_BYTES:]) is not None or self._store.get(OVERFLOW + name) is not None
 
     def has_any(self, names: list[bytes]) -> bool:
         """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
         heads = {name[:_HEAD_BYTES] for name in names}
-        shared_rows = self._shared_rows
-        unread_heads = [head for head in heads if head not in shared_rows]
-        for position, shared_row in enumerate(
-            self._store.engine.get_uncached([SHARED + head for head in unread_heads])
-        ):
-            shared_rows[unread_heads[position]] = shared_row or b""
-
-        heads_with_rows = {head for head in heads if shared_rows[head]}
+        self._load_shared_rows([head for head in heads if head not in self._shared_rows])
+        heads_with_rows = {head for head in heads if self._shared_rows[head]}
         if not heads_with_rows:
             return False
         return any(self.receipt(name) for name in names if name[:_HEAD_BYTES] in heads_with_rows)
+
+    def _load_shared_rows(self, heads: list[bytes]) -> None:
+        rows = self._store.engine.get_uncached([SHARED + head for head in heads])
+        for head, row in zip(heads, rows):  # noqa: B905 (`strict` is slow when compiled)
+            self._shared_rows[head] = row or b""
 
     def response(self, name: bytes) -> bytes | None:
         row_key = RESPONSES + name
@@ -123,42 +122,34 @@ class ReceiptRows:
         return None if self._drops_responses else self._store.get(row_key)
 
     def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
-        """Store receipts. Each name must have been looked up in this write group."""
+        """Store receipts. Each name must have been looked up since the last commit."""
         shared_rows = self._shared_rows
         pack = _LENGTHS.pack
-        # Sizes are added up for each run of names of one generation.
-        generation = names[0][:GENERATION_BYTES]
-        size = 0
-        for position, name in enumerate(names):
-            if not name.startswith(generation):
-                self._add_to_sizes(generation, receipt_bytes=size)
-                generation = name[:GENERATION_BYTES]
-                size = 0
-
+        for name, receipt in zip(names, receipts):  # noqa: B905
             head = name[:_HEAD_BYTES]
             tail = name[_HEAD_BYTES:]
-            receipt = receipts[position]
             shared_row = shared_rows[head]
             if len(shared_row) < FULL_BYTES:
                 shared_rows[head] = b"".join((shared_row, pack(len(tail), len(receipt)), tail, receipt))
             else:
-                self._overflow_receipts[RECEIPTS + name] = receipt
-            size += len(name) + len(receipt)
-        self._add_to_sizes(generation, receipt_bytes=size)
+                self._overflow_receipts[OVERFLOW + name] = receipt
+        self._add_receipt_sizes(names, receipts)
+
+    def _add_receipt_sizes(self, names: list[bytes], receipts: list[bytes]) -> None:
+        generation = names[0][:GENERATION_BYTES]  # nearly always that of all names
+        for name, receipt in zip(names, receipts):  # noqa: B905
+            if not name.startswith(generation):
+                generation = name[:GENERATION_BYTES]
+            size = len(name) + len(receipt)
+            self._sizes[generation].receipts += size
+            self.changed_bytes += size
 
     def put_response(self, name: bytes, response: bytes) -> None:
         row_key = RESPONSES + name
         self._responses[row_key] = response
-        self._add_to_sizes(name[:GENERATION_BYTES], response_bytes=len(row_key) + len(response))
-
-    def _add_to_sizes(self, generation: bytes, receipt_bytes: int = 0, response_bytes: int = 0) -> None:
-        sizes = self._sizes.get(generation)
-        if sizes is None:
-            sizes = _Sizes(receipts=0, responses=0)
-            self._sizes[generation] = sizes
-        sizes.receipts += receipt_bytes
-        sizes.responses += response_bytes
-        self.changed_bytes += receipt_bytes + response_bytes
+        size = len(row_key) + len(response)
+        self._sizes[name[:GENERATION_BYTES]].responses += size
+        self.changed_bytes += size
 
     def keep_only(self, generations: list[bytes]) -> None:
         """Delete all other generations at the commit."""
@@ -176,7 +167,7 @@ class ReceiptRows:
         self._responses = {}
 
     def write(self, batch: WriteBatch) -> None:
-        """Move the changes into the batch that commits the write group."""
+        """Move the changes into the batch that commits them."""
         shared_rows = self._shared_rows
         self._shared_rows = {}
         if not (self.changed_bytes or self._expired_generations or self._drops_responses):
@@ -192,27 +183,32 @@ class ReceiptRows:
             for row_key, value in rows.items():
                 put(row_key, value)
 
-        # Delete expired generations last, since this write group may just have written rows in them.
+        # Delete expired generations last, since this batch may just have written rows in them.
         for generation in self._expired_generations:
-            for kind in (SHARED, RECEIPTS, RESPONSES):
+            for kind in (SHARED, OVERFLOW, RESPONSES):
                 batch.delete_range(kind + generation, schema.after(kind + generation))
 
-        encoded_sizes = b""
+        put(SIZES_ROW, self._encode_sizes())
+        self._update_total()
+        self._clear_changes()
+
+    def _encode_sizes(self) -> bytes:
+        encoded = b""
         for generation in sorted(self._sizes):
             sizes = self._sizes[generation]
-            encoded_sizes += _SIZES.pack(generation, sizes.receipts, sizes.responses)
-        put(schema.RECEIPT, encoded_sizes)
+            encoded += _SIZES.pack(generation, sizes.receipts, sizes.responses)
+        return encoded
 
+    def _clear_changes(self) -> None:
         self._overflow_receipts = {}
         self._responses = {}
         self._expired_generations = []
         self._drops_responses = False
         self.changed_bytes = 0
-        self._update_total()
 
 
 def _find_receipt(shared_row: bytes, tail: bytes) -> bytes | None:
-    """Find a receipt in a shared row. `tail` is the last part of the receipt's idempotency key."""
+    """Return the receipt in a shared row whose name has this tail, or None."""
     next_item_at = 0
     while next_item_at < len(shared_row):
         tail_bytes, receipt_bytes = _LENGTHS.unpack_from(shared_row, next_item_at)

@@ -28,7 +28,7 @@ class Database(Protocol):
     """What scans need of an Engine."""
 
     def get(self, row: bytes) -> bytes | None: ...
-    def check(self, iterator: RdictIter, row: bytes = b"") -> None: ...
+    def raise_if_failed(self, iterator: RdictIter, row: bytes = b"") -> None: ...
     def unreadable(self, what: object) -> Exception: ...
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None: ...
 
@@ -190,7 +190,7 @@ class Scan:
             self._next_row = last_row + b"\0"
         if not may_have_more:
             self.done = True
-            # An iterator also stops at corrupt data. In that case, `check` raises StoreError.
+            # An iterator also stops at corrupt data. In that case, this raises StoreError.
             self._engine.raise_if_failed(self._iterator, self._next_row)
 
 

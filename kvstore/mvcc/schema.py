@@ -1,8 +1,5 @@
 """The layout of row keys. The first byte identifies the kind of row; DESIGN.md lists all kinds.
 
-There is one column family, because a flush covers only one. With two, a crash between their flushes could leave an
-applied index that is ahead of the data.
-
 Three kinds of rows hold the keys. A change is identified by its revision and its `sub`, which is its position within
 that revision. ~ stands for an inverted number, which sorts in descending order.
 
@@ -10,6 +7,7 @@ that revision. ~ stands for an inverted number, which sorts in descending order.
     versions   v ESCAPED-KEY 00 01 ~REVISION ~SUB  -> PUT or TOMBSTONE
     events     e REVISION SUB                      -> the Event
 
+A function `*_row` returns one row key, `*_rows` the two bounds of a scan, and `*_from` the start of a scan.
 In a range of keys [low, high), a `high` of None means that there is no upper bound.
 """
 
@@ -37,7 +35,17 @@ FORMAT_FINISHED_LIMIT: Final = 14  # the feature level LEVEL_FINISHED_LIMIT
 FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_FINISHED_LIMIT + 1))  # the formats that this version can open
 
 # The format that each feature level needs, indexed by level. From level 1 on, each level has a format of its own.
-LEVEL_FORMATS: Final = (FORMAT_INITIAL, *FORMATS[FORMATS.index(FORMAT_FEATURE_LEVEL) :])
+LEVEL_FORMATS: Final = (
+    FORMAT_INITIAL,
+    FORMAT_FEATURE_LEVEL,
+    FORMAT_DELIVERY,
+    FORMAT_WRITES,
+    FORMAT_TRANSACTIONS,
+    FORMAT_WORKFLOWS,
+    FORMAT_RUN_STATUS,
+    FORMAT_TASK_INDEX,
+    FORMAT_FINISHED_LIMIT,
+)
 LEVEL_ISOLATION: Final = levels.ISOLATION
 LEVEL_DELIVERY: Final = levels.DELIVERY
 LEVEL_WRITES: Final = levels.WRITES
@@ -50,14 +58,14 @@ LEVEL_NEWEST: Final = levels.NEWEST
 
 REVISION_MAX: Final = 2**63 - 1
 RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second
-_SUB_MAX: Final = 2**32 - 1
+SUB_MAX: Final = 2**32 - 1
 SUB_BYTES: Final = 4
 POSITION_BYTES: Final = 12  # the revision and sub-revision with which a row of `versions` or `events` ends
+LARGE_BYTES: Final = 4 << 10  # a KeyValue of at least this size is stored only in its event
 
 # The prefixes of row keys. In the comments, "+ x: y" means that x follows the prefix, and that the row holds y.
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
 LATEST: Final = b"l"  # + key: its KeyValue, or from LARGE_BYTES up, the row key of the event that holds it
-LARGE_BYTES: Final = 4 << 10
 VERSION: Final = b"v"  # + escaped key + inverted revision and sub: the index from a key to its changes
 EVENT: Final = b"e"  # + revision + sub: the Event of a change
 RECORD: Final = b"r"  # + the last revision of a log entry: its EntryRecord (history/records/)
@@ -71,7 +79,7 @@ LEASED: Final = b"k"
 DEADLINE: Final = b"t"  # + log time + key: the order in which keys expire (ttls.py)
 TTL: Final = b"x"  # + key: the key's deadline, and the mod revision that the deadline is for
 TTL_RECORD: Final = b"y"  # + revision + key: what the history knows about the TTL of that change
-TTLS_UNRECORDED: Final = TTL_RECORD  # optional row that holds the last revision made without TTL records
+TTLS_UNRECORDED: Final = TTL_RECORD  # + nothing: the last revision that was made without TTL records, if any
 
 RECEIPT: Final = b"i"  # + a row of receipts.py: the outcomes of writes with an idempotency key
 TASK: Final = b"q"  # + a row of kvstore/state/tasks/
@@ -96,7 +104,8 @@ META_SCRUBBED: Final = META + b"scrubbed"  # how many erasures have also been re
 META_CONFIGURATION: Final = META + b"configuration"  # the data of the last configuration entry that was applied
 META_ENDED: Final = META + b"ended/"  # + id of a revoked lease whose rows are not all deleted yet (leases.py)
 META_LIVE: Final = META + b"live"  # the size that the quota counts (live.py)
-LIVE_MARKS_END: Final = META_LIVE + b"0"  # exclusive upper bound of the size marks' rows (live.py)
+_LIVE_MARK: Final = META_LIVE + b"/"  # + inverted revision: that size as of the revision
+LIVE_MARKS_END: Final = META_LIVE + b"0"  # the upper bound of these rows, since "0" is the byte after "/"
 META_SEEN: Final = META + b"seen/"  # + member ID (8 bytes): (boot, sequence) of that member's last applied request
 
 _REVISION_SUB: Final = Struct(">QI")
@@ -105,7 +114,10 @@ _VERSION_TAIL: Final = Struct(">2sQI")  # the end of an escaped key, then revisi
 _U64: Final = Struct(">Q")
 _PAIR: Final = Struct(">QQ")
 _LEASE_ID: Final = Struct(">q")  # a lease id; signed, since clients may choose negative ids
-_SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
+
+KEY_END: Final = b"\0\x01"  # follows the escaped key in a row of `versions`
+_ZERO: Final = b"\0"
+_ESCAPED_ZERO: Final = b"\0\xff"
 
 pack_u64 = _U64.pack
 pack_pair = _PAIR.pack
@@ -121,56 +133,41 @@ def unpack_pair(row: bytes) -> tuple[int, int]:
     return first, second
 
 
+def after(prefix: bytes) -> bytes:
+    """Return the exclusive upper bound of the rows that begin with `prefix`, whose first byte must not be ff."""
+    head = prefix.rstrip(b"\xff")
+    return head[:-1] + bytes((head[-1] + 1,))
+
+
+# Rows of `latest` and `versions`
+
+
 def latest_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
     """Return the bounds of the rows of `latest` for the keys [low, high)."""
     end = b"m" if high is None else LATEST + high  # "m" is the first byte after LATEST
     return LATEST + low, end
 
 
-def escape(key: bytes) -> bytes:
-    """Escape a key so that appending a suffix does not change the sort order of keys.
-
-    An escaped key ends in 00 01, and a 00 inside it becomes 00 ff. So all versions of "a" sort before those of "a" 00.
-    """
-    return key.replace(b"\0", b"\0\xff") + b"\0\x01"
+def escape_zeros(key: bytes) -> bytes:
+    """Escape a key so that it cannot contain KEY_END. All versions of "a" then sort before those of "a" 00."""
+    return key.replace(_ZERO, _ESCAPED_ZERO)
 
 
 def version_key(key: bytes, revision: int, sub: int) -> bytes:
     """Return the row of a key's version. Revision and sub are inverted, so that the newest version sorts first."""
-    if 0 in key:  # faster than `b"\0" in key`, where Python first tries to convert b"\0" to an int
-        key = key.replace(b"\0", b"\0\xff")
-    return b"v" + key + _VERSION_TAIL.pack(b"\0\x01", REVISION_MAX - revision, _SUB_MAX - sub)
-
-
-def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes]:
-    """Return `version_key` for consecutive changes of one revision."""
-    if 0 in b"".join(keys):
-        keys = [key.replace(b"\0", b"\0\xff") for key in keys]
-    head = b"\0\x01" + _U64.pack(REVISION_MAX - revision)
-    last_sub = first_sub + len(keys) - 1
-    # Inverted subs descend. So encode them in ascending order from that of the last change, and then reverse them.
-    tails = _with_subs(head, _SUB_MAX - last_sub, len(keys))
-    return [b"v" + key + tail for key, tail in zip(keys, reversed(tails), strict=True)]
-
-
-def _with_subs(head: bytes, first_sub: int, count: int) -> list[bytes]:
-    """Return `head` + sub-revision for `count` consecutive sub-revisions. Shared leading bytes are encoded once."""
-    rows: list[bytes] = []
-    while len(rows) < count:
-        upper_bytes, lowest_byte = divmod(first_sub + len(rows), 256)
-        shared_start = head + upper_bytes.to_bytes(3, "big")
-        rows += [shared_start + last_byte for last_byte in _SINGLE_BYTES[lowest_byte : lowest_byte + count - len(rows)]]
-    return rows
+    if 0 in key:
+        key = key.replace(_ZERO, _ESCAPED_ZERO)  # `escape_zeros`, inlined because every put comes here
+    return VERSION + key + _VERSION_TAIL.pack(KEY_END, REVISION_MAX - revision, SUB_MAX - sub)
 
 
 def version_prefix(key: bytes) -> bytes:
     """Return the prefix that the rows of all versions of a key share."""
-    return VERSION + escape(key)
+    return VERSION + escape_zeros(key) + KEY_END
 
 
 def version_from(key: bytes, revision: int) -> bytes:
-    """Where a scan for the newest version at or before `revision` begins."""
-    return b"v%b\0\x01%b" % (key.replace(b"\0", b"\0\xff"), _U64.pack(REVISION_MAX - revision))
+    """Return where a scan for the newest version at or before `revision` begins."""
+    return version_prefix(key) + _U64.pack(REVISION_MAX - revision)
 
 
 def version_end(prefix: bytes) -> bytes:
@@ -179,45 +176,33 @@ def version_end(prefix: bytes) -> bytes:
 
 
 def version_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
-    """Return the bounds of all versions of all keys in [low, high).
-
-    The bounds omit the 00 01 that ends an escaped key. They are correct for a single key too: its upper bound is the
-    key plus 00 ff, which sorts after the key plus 00 01.
-    """
-    return (
-        VERSION + low.replace(b"\0", b"\0\xff"),
-        b"w" if high is None else VERSION + high.replace(b"\0", b"\0\xff"),  # "w" is the first byte after VERSION
-    )
+    """Return the bounds of all versions of all keys in [low, high)."""
+    end = after(VERSION) if high is None else VERSION + escape_zeros(high)
+    return VERSION + escape_zeros(low), end
 
 
 def split_version(row: bytes) -> tuple[bytes, int, int]:
     """Split a row of `versions` into the key's version_prefix, the revision and the sub-revision."""
     revision, sub = _REVISION_SUB.unpack_from(row, len(row) - POSITION_BYTES)
-    return row[:-POSITION_BYTES], REVISION_MAX - revision, _SUB_MAX - sub
+    return row[:-POSITION_BYTES], REVISION_MAX - revision, SUB_MAX - sub
 
 
 def version_user_key(prefix: bytes) -> bytes:
     """Return the key that has this `version_prefix`."""
-    return prefix[1:-2].replace(b"\0\xff", b"\0")  # without the leading "v" and the final 00 01
+    escaped_key = prefix[len(VERSION) : -len(KEY_END)]
+    return escaped_key.replace(_ESCAPED_ZERO, _ZERO)
+
+
+# Rows that are ordered by revision
 
 
 def event_row(revision: int, sub: int) -> bytes:
-    return _EVENT_ROW.pack(b"e", revision, sub)
-
-
-def ttl_record_row(revision: int, key: bytes = b"") -> bytes:
-    """Return the row of a change's TTL record. Without `key`, return where the records of `revision` begin."""
-    return TTL_RECORD + pack_u64(revision) + key
-
-
-def event_rows(revision: int, first_sub: int, count: int) -> list[bytes]:
-    """Return `event_row` for consecutive changes of one revision."""
-    return _with_subs(event_from(revision), first_sub, count)
+    return _EVENT_ROW.pack(EVENT, revision, sub)
 
 
 def event_from(revision: int) -> bytes:
     """Return where a scan for the events of `revision` and later ones begins."""
-    return b"e" + _U64.pack(revision)
+    return EVENT + _U64.pack(revision)
 
 
 def split_event(row: bytes) -> tuple[int, int]:
@@ -225,14 +210,22 @@ def split_event(row: bytes) -> tuple[int, int]:
     return revision, sub
 
 
+def ttl_record_row(revision: int, key: bytes = b"") -> bytes:
+    """Return the row of a change's TTL record. Without `key`, return where the records of `revision` begin."""
+    return TTL_RECORD + pack_u64(revision) + key
+
+
 def record_row(last_revision: int) -> bytes:
     """Return the row of a log entry's record (author and time), which is stored under the entry's last revision."""
-    return b"r" + _U64.pack(last_revision)
+    return RECORD + _U64.pack(last_revision)
 
 
 def live_mark_row(revision: int) -> bytes:
     """Return the row that records the store's size at `revision`. The newest of these size marks sorts first."""
-    return META_LIVE + b"/" + _U64.pack(REVISION_MAX - revision)
+    return _LIVE_MARK + _U64.pack(REVISION_MAX - revision)
+
+
+# Rows of members and leases
 
 
 def seen_row(member: int) -> bytes:
@@ -240,10 +233,12 @@ def seen_row(member: int) -> bytes:
 
 
 def lease_row(lease: int) -> bytes:
+    """Return the row of the lease itself."""
     return LEASE + _LEASE_ID.pack(lease)
 
 
 def leased_row(lease: int, key: bytes) -> bytes:
+    """Return the row of a leased key in the lease-to-key index."""
     return LEASED + _LEASE_ID.pack(lease) + key
 
 
@@ -253,17 +248,11 @@ def leased_rows(lease: int) -> tuple[bytes, bytes]:
     return low, after(low)
 
 
-def after(prefix: bytes) -> bytes:
-    """Return the exclusive upper bound of the rows that begin with `prefix`, whose first byte must not be ff."""
-    head = prefix.rstrip(b"\xff")
-    return head[:-1] + bytes((head[-1] + 1,))
-
-
-def ended_row(lease: int) -> bytes:
+def stale_lease_row(lease: int) -> bytes:
     return META_ENDED + _LEASE_ID.pack(lease)
 
 
-def row_lease(row: bytes) -> int:
-    """The id in the key of a LEASE or META_ENDED row."""
-    lease: int = _LEASE_ID.unpack_from(row, len(row) - 8)[0]
+def lease_id_in(row: bytes) -> int:
+    """Return the ID in a `lease_row` or a `stale_lease_row`."""
+    lease: int = _LEASE_ID.unpack_from(row, len(row) - _LEASE_ID.size)[0]
     return lease

@@ -17,7 +17,8 @@ from kvstore.backup.etcd.loading import keys, tables
 from kvstore.backup.etcd.loading.rows import SnapshotSource, StoreWriter
 from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.live import LEASE_BYTES, LiveBytes
-from kvstore.mvcc.store import MvccStore, StateRow
+from kvstore.mvcc.meta_rows import StateRow
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import EntryRecord
 
 INDEX: Final = 1

@@ -13,7 +13,7 @@ from typing import Final
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.job import Job
-from kvstore.mvcc.live import MARK_BYTES, put_mark
+from kvstore.mvcc.live import MARK_BYTES, SizeMark, put_mark
 from kvstore.mvcc.store import MvccStore
 
 _REBUILD_FINISHED: Final = 0  # the value of the row META_COMPACTED once `versions` is complete
@@ -36,13 +36,13 @@ async def rebuild_versions(store: MvccStore, events_per_batch: int) -> None:
             written_bytes -= len(event_row) + len(event) + len(version_row)
             crosses_mark = written_with_change // MARK_BYTES != written_bytes // MARK_BYTES
             if crosses_mark:
-                put_mark(batch, revision - 1, keys=0, written=written_bytes)
+                put_mark(batch, revision - 1, SizeMark(key_bytes=0, written_bytes=written_bytes))
 
         end_row, _ = rows[-1]
         oldest_revision, _ = schema.split_event(end_row)
         await job.write(batch, schema.META_COMPACTED, oldest_revision)
 
     batch = job.engine.batch()
-    put_mark(batch, revision=0, keys=0, written=written_bytes)
+    put_mark(batch, revision=0, mark=SizeMark(key_bytes=0, written_bytes=written_bytes))
     await job.write(batch, schema.META_COMPACTED, _REBUILD_FINISHED)
     store.load_history()

@@ -18,7 +18,8 @@ from kvstore.mvcc.history.written_bytes import (
     revision_bytes_before,
     revision_bytes_before_compaction,
 )
-from kvstore.mvcc.store import REVISION_EMPTY, REVISION_FIRST_CHANGE, MvccStore
+from kvstore.mvcc.meta_rows import REVISION_EMPTY, REVISION_FIRST_CHANGE
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
 
 # Pruning starts only when a limit is exceeded by the fraction 1/SLACK, so that it runs less often.

@@ -1,4 +1,4 @@
-"""Reads what the history knows about TTLs. ../ttls.py writes these rows.
+"""Reads what the history knows about TTLs. ../group/ttl_records.py writes these rows.
 
 A put with a TTL has a TtlRecord, and so does the deletion of an expired key. A later change of the TTL creates no
 revision, so it is appended to the `changes` of the put's record. Once there are CHANGES_MAX of them, each new change
@@ -34,11 +34,15 @@ def event_fields(record: TtlRecord | None) -> bytes:
 
 
 def dated_changes(reader: EngineReader, record: TtlRecord) -> list[TtlChange]:
-    """Convert the times of the record's changes from log time to cluster time, and return the changes."""
+    """Return copies of the record's changes, whose times are corrected for known errors of the log's clock."""
+    changes: list[TtlChange] = []
     for change in record.changes:
+        dated = TtlChange()
+        dated.CopyFrom(change)
         # The change was made after `change.revision`, so it gets the clock corrections of the next revision.
-        change.time = date_of(read_corrections(reader), change.revision + 1, change.time)
-    return list(record.changes)
+        dated.time = date_of(read_corrections(reader), change.revision + 1, change.time)
+        changes.append(dated)
+    return changes
 
 
 def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | None:
@@ -47,24 +51,35 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     TTL changes made after `revision` are ignored. If `time` is not 0, changes made after `time` are ignored too.
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
-    if store.feature_level < schema.LEVEL_TASK_INDEX and len(record.changes) == CHANGES_MAX:
-        record.changes[1].follows_gap = True  # older feature levels do not flag gaps, so any full record may have one
+    changes = dated_changes(store, record)
+    if store.feature_level < schema.LEVEL_TASK_INDEX:
+        _flag_possible_gap(changes)
 
-    for change in reversed(dated_changes(store, record)):
-        if _was_made_by(change, revision, time):
+    for change in reversed(changes):
+        if _is_at_or_before(change, revision, time):
             return change.ttl_ms
-        if change.follows_gap and _was_made_by(record.changes[0], revision, time):
+        oldest = changes[0]
+        if change.follows_gap and _is_at_or_before(oldest, revision, time):
             return None  # the TTL may have been set by one of the changes that the record has dropped
 
-    # No change applies, so the TTL is that of the put, provided that TTLs were being recorded then.
-    last_unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
-    # TTLs are not recorded at LEVEL_WRITES, and do not exist below that level.
-    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= last_unrecorded:
-        return None
-    return record.ttl_ms
+    # No change applies, so the TTL is that of the put.
+    return record.ttl_ms if _was_ttl_recorded(store, kv.mod_revision) else None
 
 
-def _was_made_by(change: TtlChange, revision: int, time: int) -> bool:
+def _flag_possible_gap(changes: list[TtlChange]) -> None:
+    """Assume that a full record has dropped changes. Older feature levels drop them without setting the flag."""
+    if len(changes) == CHANGES_MAX:
+        second_oldest = changes[1]
+        second_oldest.follows_gap = True
+
+
+def _was_ttl_recorded(store: MvccStore, revision: int) -> bool:
+    """Whether a put with a TTL at this revision got a record. Only LEVEL_WRITES has TTLs but no records."""
+    last_unrecorded_revision = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
+    return store.feature_level != schema.LEVEL_WRITES and revision > last_unrecorded_revision
+
+
+def _is_at_or_before(change: TtlChange, revision: int, time: int) -> bool:
     """Whether the change was made at or before `revision`, and at or before `time` unless that is 0."""
     if time and change.time > time:
         return False

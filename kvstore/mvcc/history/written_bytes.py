@@ -20,8 +20,7 @@ def bytes_written_up_to(store: MvccStore, revision: int) -> int:
     mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
     if mark == NO_MARK:
         return 0
-    _, written = mark
-    return written
+    return mark.written_bytes
 
 
 def bytes_written_up_to_compaction(store: MvccStore) -> int:

@@ -23,8 +23,8 @@ _COST_MAX: Final = 32 * _KEYS_AHEAD
 class Lookahead:
     """Prefetches values for one range read. It scans separately, so the read's result and cost are unaffected."""
 
-    def __init__(self, reader: Reader, request: RangeRequest, source: Source, fetch_max: int) -> None:
-        """`fetch_max` is the maximum number of keys that the range reads, or 0 for no limit."""
+    def __init__(self, reader: Reader, request: RangeRequest, source: Source, fetch_max: int | None) -> None:
+        """`fetch_max` is the maximum number of keys that the range reads, or None for no limit."""
         self._reader = reader
         self._request = request
         self._source = source
@@ -49,7 +49,7 @@ class Lookahead:
 
     async def _prefetch(self, view: ReadView, last_kvs: list[bytes]) -> None:
         count = _KEYS_AHEAD
-        if self._fetch_max:
+        if self._fetch_max is not None:
             count = min(count, self._fetch_max - self._keys_read)
         self._keys_prefetched = self._keys_read + count
 

@@ -15,8 +15,9 @@ from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
 from kvstore.mvcc.encoding import key_of, split_by_size, without_value
 from kvstore.mvcc.reads.meter import Meter, unmetered
-from kvstore.mvcc.reads.past import source_of
-from kvstore.mvcc.reads.range import check_revision, count_rest, has_filters, range_
+from kvstore.mvcc.reads.past import scan_at_revision
+from kvstore.mvcc.reads.range import check_revision, count_rest, range_
+from kvstore.mvcc.reads.range_options import has_filters
 from kvstore.mvcc.reads.sources import Source, Unexpired
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
@@ -119,7 +120,7 @@ class _Listing:
 
     def _open(self, view: Reader) -> Source:
         check_revision(view, self._read_revision)
-        source = source_of(view, self._low, self._high, self._read_revision)
+        source = scan_at_revision(view, self._low, self._high, self._read_revision)
         # `count_expired` is None if the number is unknown, and then the keys must be checked too.
         if self._skips_expired and view.count_expired(self._low, self._high) != 0:
             return Unexpired(source, view)

@@ -16,12 +16,12 @@ class Source(ABC):
     counted_bytes = 0  # the size of the values that the last `count` had to read
 
     @abstractmethod
-    def kvs(self, count: int) -> list[bytes]:
-        """The next KeyValues, at most `count`."""
+    def kvs(self, limit: int) -> list[bytes]:
+        """The next KeyValues, at most `limit`."""
 
     @abstractmethod
-    def count(self, count: int) -> int:
-        """Skip about `count` rows, and return this step's contribution to the number of keys skipped.
+    def count(self, limit: int) -> int:
+        """Skip about `limit` rows, and return this step's contribution to the number of keys skipped.
 
         Only the sum over all steps is exact, because the last step may correct the earlier ones.
         """
@@ -34,16 +34,16 @@ class Latest(Source):
     def __init__(self, reader: Reader, low: bytes, high: bytes | None) -> None:
         self._scan = reader.scan_latest(low, high)
 
-    def kvs(self, count: int) -> list[bytes]:
-        rows = self._scan.rows(count)
+    def kvs(self, limit: int) -> list[bytes]:
+        rows = self._scan.rows(limit)
         self.ended = self._scan.done
         return [kv for _, kv in rows]
 
-    def count(self, count: int) -> int:
+    def count(self, limit: int) -> int:
         if self._scan.is_unfiltered:  # every stored row is a live key, so no value has to be read
-            skipped = self._scan.count(count)
+            skipped = self._scan.count(limit)
         else:
-            kvs = self.kvs(count)
+            kvs = self.kvs(limit)
             skipped = len(kvs)
             self.counted_bytes = sum(map(len, kvs))
         self.ended = self._scan.done
@@ -59,14 +59,14 @@ class Unexpired(Source):
         self._reader = reader
         self._expired_until = reader.expired_until()
 
-    def kvs(self, count: int) -> list[bytes]:
-        stored = self._source.kvs(count)
+    def kvs(self, limit: int) -> list[bytes]:
+        stored = self._source.kvs(limit)
         kvs = [kv for kv in stored if self._reader.deadline_of(key_of(kv), kv) > self._expired_until]
         self.ended = self._source.ended
         self.wasted_rows = self._source.wasted_rows + len(stored) - len(kvs)
         return kvs
 
-    def count(self, count: int) -> int:
-        kvs = self.kvs(count)
+    def count(self, limit: int) -> int:
+        kvs = self.kvs(limit)
         self.counted_bytes = sum(map(len, kvs))
         return len(kvs)

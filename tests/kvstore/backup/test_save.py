@@ -85,7 +85,7 @@ async def test_file_contents_match_what_etcd_would_write(tmp_path: Path, seed: i
     assert found[b"key"] == expected_keys(state.store)
     leases = {key: Lease.FromString(value) for key, value in found[b"lease"].items()}
     assert {lease.ID: (lease.TTL, lease.RemainingTTL) for lease in leases.values()} == {
-        rows.row_lease(row): tuple(int.from_bytes(value[at : at + 8], "big") for at in (0, 8))
+        rows.lease_id_in(row): tuple(int.from_bytes(value[at : at + 8], "big") for at in (0, 8))
         for row, value in state.store.scan(rows.LEASE, rows.after(rows.LEASE)).rest()
     }
     assert all(key == lease.ID.to_bytes(8, "big", signed=True) for key, lease in leases.items())

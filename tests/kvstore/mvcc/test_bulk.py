@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.bulk_rows import event_row_list, version_row_list
 from kvstore.mvcc.encoding import delete_event, delete_events, key_value, leases_of, range_response
-from kvstore.mvcc.reads.range import RangeResult, response_parts
+from kvstore.mvcc.reads.range import response_parts
+from kvstore.mvcc.reads.range_result import RangeResult
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from raft.varint import varint
@@ -17,15 +19,15 @@ from raft.varint import varint
 @pytest.mark.parametrize("keys", [[], [b"a", b"b"], [b"a", b"\0", b"a\0b", *[b"k" * size for size in range(1, 300)]]])
 def test_bulk_deletion_encodes_the_same_rows_as_single_deletions(keys: list[bytes]) -> None:
     assert delete_events(keys, varint(300)) == [delete_event(key, varint(300)) for key in keys]
-    assert schema.version_keys(keys, 300, 7) == [schema.version_key(key, 300, sub) for sub, key in enumerate(keys, 7)]
-    assert schema.event_rows(300, 7, len(keys)) == [schema.event_row(300, sub) for sub, _ in enumerate(keys, 7)]
+    assert version_row_list(keys, 300, 7) == [schema.version_key(key, 300, sub) for sub, key in enumerate(keys, 7)]
+    assert event_row_list(300, 7, len(keys)) == [schema.event_row(300, sub) for sub, _ in enumerate(keys, 7)]
 
 
 @pytest.mark.parametrize("first", [0, 255, 256, 65_500, 2**24 - 1])
 def test_bulk_deletion_encodes_sub_revisions_across_byte_boundaries(first: int) -> None:
     subs = range(first, first + 600)
-    assert schema.version_keys([b"k"] * 600, 9, first) == [schema.version_key(b"k", 9, sub) for sub in subs]
-    assert schema.event_rows(9, first, 600) == [schema.event_row(9, sub) for sub in subs]
+    assert version_row_list([b"k"] * 600, 9, first) == [schema.version_key(b"k", 9, sub) for sub in subs]
+    assert event_row_list(9, first, 600) == [schema.event_row(9, sub) for sub in subs]
 
 
 @pytest.mark.parametrize("value", [b"", b"v" * 20, b"\x30\x05"])

@@ -49,7 +49,8 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counts, "BLOCK_MAX", 8)
     monkeypatch.setattr(counts, "_CHUNK", 4)
     monkeypatch.setattr("kvstore.mvcc.reads.range._CHUNK", 4)
-    monkeypatch.setattr("kvstore.mvcc.reads.range.SMALL_ROWS", 4)
+    monkeypatch.setattr("kvstore.mvcc.reads.range_source._CHUNK", 4)
+    monkeypatch.setattr("kvstore.mvcc.reads.small_range.SMALL_ROWS", 4)
     monkeypatch.setattr(deletes, "BIG_DELETE", 25)
 
 
@@ -159,7 +160,7 @@ async def test_paged_listing_scans_for_its_count_only_once(tmp_path: Path) -> No
 async def test_counts_are_cached_for_a_limited_number_of_ranges(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.mvcc.store.COUNTS_MAX", 2)
+    monkeypatch.setattr("kvstore.mvcc.reads.count_cache.COUNTS_MAX", 2)
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
     store = state.store
     await state.apply(*[pb.PutRequest(key=b"%c%02d" % (one, two)) for one in b"abc" for two in range(20)])
@@ -284,13 +285,13 @@ async def test_keys_stay_hidden_until_the_last_lease_is_swept(tmp_path: Path) ->
     with state.store.view() as view:  # this scan finishes after the revokes, so its counts must not be cached
         walk = view.begin_counts(b"\0", None)
         assert walk is not None
-        walk.walked(view.scan(walk.low, walk.high).keys(1200))
+        walk.add_block(view.scan(walk.low, walk.high).keys(1200))
         await state.apply(pb.LeaseRevokeRequest(ID=1), pb.LeaseRevokeRequest(ID=2))
-        walk.end(1200)
+        walk.finish()
     sweep = asyncio.create_task(LeaseSweeper(state.store).run())
     while not sweep.done():
         assert walked(state.store, ALL) == 0
         await asyncio.sleep(0)
     assert await count(state.store, ALL) == 0
-    assert not state.store.may_hide(b"\0", None)
+    assert not state.store.may_have_stale_rows(b"\0", None)
     state.close()

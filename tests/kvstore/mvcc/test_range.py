@@ -6,7 +6,8 @@ import pytest
 
 from kvstore import errors
 from kvstore.errors import KvError
-from kvstore.mvcc.reads.range import SMALL_ROWS, range_, range_small
+from kvstore.mvcc.reads.range import range_, range_small
+from kvstore.mvcc.reads.small_range import SMALL_ROWS
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State

@@ -17,7 +17,7 @@ from kvstore.mvcc.entry_cost import RANGES_TOO_COSTLY
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.state import differences, state_at
-from kvstore.mvcc.reads import past, search
+from kvstore.mvcc.reads import past, rewinding, search
 from kvstore.mvcc.reads.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.reads.range import count_rest, range_
 from kvstore.mvcc.reads.range_stream import range_stream
@@ -139,7 +139,7 @@ async def test_reads_visit_few_rows_beyond_those_that_they_return(tmp_path: Path
 async def test_range_rewinds_in_parts_if_its_changes_exceed_the_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(past, "CHANGED_BYTES_MAX", 8000)
+    monkeypatch.setattr(rewinding, "CHANGED_BYTES_MAX", 8000)
     watched = Watched(tmp_path)
     live = [(b"k%02d" % number, b"") for number in range(100)]
     await watched.put(*live, *[(b"k90/%d" % number, b"") for number in range(AGE)])
@@ -158,7 +158,7 @@ async def test_rewinding_keeps_its_bounded_iterators_beside_a_writer(tmp_path: P
     watched = Watched(tmp_path)
     await watched.put(*[(b"k%d" % number, b"") for number in range(500)])
     with watched.store.view() as view:
-        source = past.source_of(view, b"k", b"l", 401)
+        source = past.scan_at_revision(view, b"k", b"l", 401)
     await watched.put((b"k", b""))  # the closed view refuses to use its unbounded iterator
     assert await count_rest(source, unmetered(), view.budget()) == 400
     assert not source.reads_versions
@@ -170,8 +170,8 @@ async def test_each_of_many_watches_builds_its_index_once(tmp_path: Path, monkey
     watched = Watched(tmp_path, WatchLimits(catch_up_revisions=10, catch_up_bytes=1))
     keys = [b"k%d" % number for number in range(70)]
     await watched.put(*[(b"other", b"")] * 100, *[(key, b"") for key in keys] * 3)
-    indexes = Mock(wraps=search._Index)
-    monkeypatch.setattr(search, "_Index", indexes)
+    indexes = Mock(wraps=search.VersionHeap)
+    monkeypatch.setattr(search, "VersionHeap", indexes)
     client = watched.client()
     for key in keys:
         client.create(key, start_revision=1)

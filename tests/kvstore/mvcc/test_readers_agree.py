@@ -11,7 +11,7 @@ from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.events import stored_kv
 from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.pruning import Compactor
-from kvstore.mvcc.reads import past, search
+from kvstore.mvcc.reads import past, rewinding, search, version_heap
 from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.mvcc.watch import WatchLimits
@@ -124,10 +124,12 @@ async def test_readers_agree_with_full_scans(tmp_path: Path, monkeypatch: pytest
     for _ in range(40):
         # Small steps make a reader change its method in the middle of a read.
         monkeypatch.setattr(search, "ROWS_MIN", rng.choice([1, 2, 8]))
-        monkeypatch.setattr(search, "SEEK_COST", rng.choice([0, 8]))
-        monkeypatch.setattr(search, "HEAP_BYTES_MAX", rng.choice([300, 1 << 20]))
+        seek_cost = rng.choice([0, 8])
+        monkeypatch.setattr(search, "SEEK_COST", seek_cost)
+        monkeypatch.setattr(version_heap, "SEEK_COST", seek_cost)
+        monkeypatch.setattr(version_heap, "HEAP_BYTES_MAX", rng.choice([300, 1 << 20]))
         monkeypatch.setattr(past, "HEAD_START", rng.choice([0, 64, 10_000]))
-        monkeypatch.setattr(past, "CHANGED_BYTES_MAX", rng.choice([1000, 1 << 20]))
+        monkeypatch.setattr(rewinding, "CHANGED_BYTES_MAX", rng.choice([1000, 1 << 20]))
         await change(watched, rng)
         for _ in range(4):
             await compare_range(watched, rng)

@@ -9,10 +9,11 @@ import pytest
 from rocksdict import Options, Rdict, WriteBatch
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.engine import UnknownStoreFormat
 from kvstore.mvcc.events import kv_at
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.reads.range import range_
-from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreCorrupt, StoreInUse, UnknownStoreFormat
+from kvstore.mvcc.store import PAGE_BYTES, MvccStore, StoreCorrupt, StoreInUse
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
 

@@ -503,8 +503,8 @@ async def test_closed_streams_leave_no_state_in_the_hub(watched: Watched) -> Non
         client.stream.close()
     hub = watched.hub
     assert (hub.watcher_count, hub.unsynced_count, len(hub.streams)) == (0, 0, 0)
-    assert hub._index.groups() == []
-    assert hub._index._prefixes == {}
+    assert hub._registry.index.groups() == []
+    assert hub._registry.index._prefixes == {}
 
 
 # Progress

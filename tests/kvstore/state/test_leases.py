@@ -9,7 +9,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.latest import load_ended
+from kvstore.mvcc.latest import load_stale_leases
 from kvstore.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
 from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.slices import Budget
@@ -351,7 +351,7 @@ async def test_sweep_of_many_small_leases_yields_and_updates_the_revoked_set_onc
     assert len(progress) > 10
     assert sizes <= {300, 0}
     assert state.store.engine.scan(b"k", b"l").keys(10) == []
-    assert state.store.ended == load_ended(state.store.engine) == {}
+    assert state.store.ended == load_stale_leases(state.store.engine) == {}
     state.close()
 
 
@@ -368,7 +368,7 @@ async def test_lease_marked_for_sweeping_again_during_a_sweep_keeps_its_mark(tmp
     await state.apply(pb.LeaseRevokeRequest(ID=1))
     assert len(state.store.ended) == 300
     while not sweeping.done():
-        assert state.store.ended == load_ended(state.store.engine)
+        assert state.store.ended == load_stale_leases(state.store.engine)
         assert state.store.get_latest(names()[-1]) is None
         await asyncio.sleep(0)
     await sweeping

@@ -160,6 +160,8 @@ class Member:
             )
             if env.options.small_watches:
                 server.hub.limits = replace(server.hub.limits, **SMALL)
+                server.hub._fan_out._limits = server.hub.limits
+                server.hub._catch_up._limits = server.hub.limits
             self.server = server
             self._on_server(self, server)
             rpc = SimRpc(env)

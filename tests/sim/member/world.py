@@ -111,15 +111,15 @@ class World(Environment):
             server.leases.changed(changes)
 
         machine._applier._lease_sink = observed_leases
-        hub = server.hub
-        cut = server.hub._cut
+        registry = server.hub._registry
+        cut = registry.mark_unsynced
 
         def observed_cut(watcher: Any, next_revision: int) -> None:
             self.mark("watch_cut")
             cut(watcher, next_revision)
 
-        with suppress(AttributeError):  # the methods of a compiled hub cannot be replaced
-            hub._cut = observed_cut  # type: ignore[method-assign]
+        with suppress(AttributeError):  # the methods of a compiled class cannot be replaced
+            registry.mark_unsynced = observed_cut  # type: ignore[method-assign]
         self._observe_autopilot(member, server)
         server.store.on_swap.append(lambda: self.mark("snapshot_installed"))
         depute = server.catching_up.depute

@@ -19,7 +19,7 @@ from kvstore.mvcc import schema as store_schema
 from kvstore.mvcc.encoding import ERASED_TAIL, delete_event, key_value, put_event
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.live import KEY_BYTES
-from kvstore.mvcc.store import REVISION_EMPTY
+from kvstore.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.mvcc.ttls import ttl_bytes
 from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint

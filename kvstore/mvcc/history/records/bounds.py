@@ -20,7 +20,8 @@ from kvstore.mvcc.history.records.lookup import (
     read_record,
     time_of,
 )
-from kvstore.mvcc.store import REVISION_EMPTY, EngineReader
+from kvstore.mvcc.meta_rows import REVISION_EMPTY
+from kvstore.mvcc.store import EngineReader
 
 
 def first_known(reader: EngineReader) -> int:

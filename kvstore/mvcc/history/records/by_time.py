@@ -13,7 +13,8 @@ from bisect import bisect_right
 
 from kvstore.mvcc.history.records.bounds import first_known, pruned_error, shown_time, snapshot_file_error
 from kvstore.mvcc.history.records.lookup import last_time, time_of, time_or_last_time
-from kvstore.mvcc.store import REVISION_EMPTY, MvccStore
+from kvstore.mvcc.meta_rows import REVISION_EMPTY
+from kvstore.mvcc.store import MvccStore
 
 
 def newest_at(store: MvccStore, time: int) -> int:

@@ -10,7 +10,8 @@ from typing import Final
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.records.bounds import first_known
 from kvstore.mvcc.history.records.lookup import UNKNOWN_TIME, is_from_restore, read_record, time_of, time_or_last_time
-from kvstore.mvcc.store import REVISION_EMPTY, REVISION_FIRST_CHANGE, EngineReader, MvccStore
+from kvstore.mvcc.meta_rows import REVISION_EMPTY, REVISION_FIRST_CHANGE
+from kvstore.mvcc.store import EngineReader, MvccStore
 
 _PRUNED_REASON: Final = "the limit of a topic or the retention policy has pruned the history of some of these keys"
 

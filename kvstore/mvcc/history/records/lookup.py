@@ -16,7 +16,8 @@ from typing import Final, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections, read_offset
-from kvstore.mvcc.store import REVISION_EMPTY, EngineReader, MvccStore
+from kvstore.mvcc.meta_rows import REVISION_EMPTY
+from kvstore.mvcc.store import EngineReader, MvccStore
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 
 UNKNOWN_TIME: Final = 0

@@ -1,0 +1,81 @@
+"""StoredEvents: serves watchers that are far behind from the store, one slice of revisions at a time.
+
+Two caches avoid repeated work:
+
+    slices      many clients that reconnect together lack the same events, and cause only one read
+    searches    a watcher's unfinished search is saved, so that its next slice need not prepare the search again
+"""
+
+from typing import Final, final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.reads.search import EventSearch
+from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.watch.limits import WatchLimits
+from kvstore.mvcc.watch.responses import Slice
+from kvstore.mvcc.watch.slice_reader import SliceReader
+from kvstore.mvcc.watch.watcher import Watcher
+
+SLICES_MAX: Final = 16  # how many slices of events are cached for other watchers; 16 MB at most
+SEARCHES_BYTES_MAX: Final = 64 << 20  # the memory limit for all saved searches together
+
+
+@final
+class StoredEvents:
+    def __init__(self, store: MvccStore, limits: WatchLimits) -> None:
+        self._store = store
+        self._limits = limits
+        self._cached_slices: dict[object, Slice] = {}
+        self._saved_searches: dict[Watcher, EventSearch] = {}
+        self._saved_searches_bytes = 0
+
+    async def read(self, watcher: Watcher, up_to: int, meter: Meter) -> Slice:
+        """Return the watcher's next slice, up to the revision `up_to`. Only a read of the store charges `meter`."""
+        store = self._store
+        # A compaction removes previous values and an erasure removes values, so either outdates the cached slices.
+        cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased)
+        cached = self._cached_slices.get(cache_key)
+        if cached is not None:
+            return cached
+
+        missed = await self._read_from_store(watcher, up_to, meter)
+        if missed.size <= 2 * self._limits.catch_up_bytes:  # a slice with a big delete is too large to cache
+            if len(self._cached_slices) >= SLICES_MAX:
+                oldest = next(iter(self._cached_slices))
+                del self._cached_slices[oldest]
+            self._cached_slices[cache_key] = missed
+        return missed
+
+    async def _read_from_store(self, watcher: Watcher, up_to: int, meter: Meter) -> Slice:
+        reader = SliceReader(self._store, self._limits, watcher, meter)
+        # The view keeps the events readable even if they are pruned during the search.
+        with self._store.view() as view:
+            search = self._resume_or_begin_search(watcher, up_to)
+            last_revision = await reader.collect(view, search)
+            if not search.done:
+                self._save_search(watcher, search)
+        return await reader.encode(last_revision)
+
+    def _resume_or_begin_search(self, watcher: Watcher, up_to: int) -> EventSearch:
+        """Return the search that the watcher's last slice has left unfinished, or a new one that ends at `up_to`."""
+        search = self._saved_searches.get(watcher)
+        self.drop_search(watcher)
+        if search is not None and search.first_revision == watcher.next_revision:
+            return search
+        low, high = watcher.bounds
+        return EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(up_to + 1))
+
+    def _save_search(self, watcher: Watcher, search: EventSearch) -> None:
+        if not watcher.removed and self._saved_searches_bytes + search.size <= SEARCHES_BYTES_MAX:
+            self._saved_searches[watcher] = search
+            self._saved_searches_bytes += search.size
+
+    def drop_search(self, watcher: Watcher) -> None:
+        if watcher in self._saved_searches:
+            self._saved_searches_bytes -= self._saved_searches.pop(watcher).size
+
+    def clear(self) -> None:
+        self._cached_slices.clear()
+        self._saved_searches.clear()
+        self._saved_searches_bytes = 0
