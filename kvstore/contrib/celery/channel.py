@@ -8,7 +8,6 @@ The exchange "" is AMQP's default, which routes to the queue that the routing ke
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
 from uuid import uuid4
@@ -18,34 +17,18 @@ from kombu.exceptions import OperationalError
 from kombu.message import Message
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
-from kvstore.client import Client
-from kvstore.client.blocking import loop_thread
-from kvstore.client.logs import Logger
-from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery import queues
 from kvstore.contrib.celery.connection import AutoDeleteQueue, Connection
+from kvstore.contrib.celery.consumers import Consumer, Consumers
 from kvstore.contrib.celery.exchanges import EXCHANGE_TYPES, Binding, Exchange, unbind_everywhere
-from kvstore.contrib.celery.messages import Outgoing, decode
+from kvstore.contrib.celery.messages import Outgoing
 from kvstore.contrib.celery.worker import Worker
-from kvstore.pb.tasks_pb2 import TaskAttempt
-
-log = Logger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Consumer:
-    queue: str
-    callback: Callable[[Message], object]
-    no_ack: bool
 
 
 class Channel(StdChannel):  # type: ignore[misc]
     """Translates Kombu's blocking calls into requests, which run in the thread of the client's background loop.
 
     `_call(action, request)` runs `request(client)` there and waits for it. `action` describes the request in an error.
-
-    A channel that consumes task queues has a `Worker` in that thread. This is not Celery's worker, but the channel's
-    session with the cluster, which receives messages and holds them until they are acknowledged.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -53,22 +36,12 @@ class Channel(StdChannel):  # type: ignore[misc]
         self.channel_id = next(connection.channel_ids)
         self._options = connection.options
         self._call = connection.call
-        self._consumers: dict[str, Consumer] = {}  # by consumer tag
-        self._task_consumers: dict[str, Consumer] = {}  # by the cluster's name of the queue
-        self._capacity = CAPACITY_MAX
-        self._worker: Worker | None = None
+        self._consumers = Consumers(connection)
         connection.open_channels.add(self)
 
     def close(self) -> None:
         self.connection.open_channels.discard(self)
-        worker = self._worker
-        self._worker = None
-        if self.connection.is_inherited:
-            return  # this is a forked child, and the consumers belong to its parent
-        for tag in list(self._consumers):
-            self.basic_cancel(tag)
-        if worker is not None:
-            loop_thread().clean_up(worker.close())
+        self._consumers.close()
 
     # Exchanges and queues
 
@@ -188,36 +161,15 @@ class Channel(StdChannel):  # type: ignore[misc]
     # Consuming
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
-        self._capacity = min(prefetch_count or CAPACITY_MAX, CAPACITY_MAX)  # a count of 0 means no limit
-        self._register()
+        self._consumers.set_prefetch(prefetch_count)
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Message], object], consumer_tag: str, **_: Any
     ) -> None:
-        consumer = Consumer(queue, callback, no_ack)
-        self._consumers[consumer_tag] = consumer
-        if temporary := self.connection.temporary_queues.get(queue):
-            temporary.set_consumer(partial(self._deliver_broadcast, consumer))
-            return
-        self._task_consumers[self._options.task_queue(queue)] = consumer
-        if self._worker is None:
-            self._call(f"consume from the queue {queue!r}", self._start_worker)
-        else:
-            self._register()
-
-    async def _start_worker(self, client: Client) -> None:
-        worker = Worker(client, self._options.lease_ttl, self.connection.inbox, self._deliver_task)
-        await worker.start(list(self._task_consumers), self._capacity)
-        self._worker = worker
+        self._consumers.add(consumer_tag, Consumer(self, queue, callback, no_ack))
 
     def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
-        consumer = self._consumers.pop(consumer_tag, None)
-        if consumer is None:
-            return
-        if temporary := self.connection.temporary_queues.get(consumer.queue):
-            temporary.set_consumer(None)
-        elif self._task_consumers.pop(self._options.task_queue(consumer.queue), None):
-            self._register()
+        self._consumers.cancel(consumer_tag)
 
     def basic_get(self, queue: str, **_: Any) -> NoReturn:
         raise NotImplementedError("kvstore pushes messages, and a queue cannot be polled; use a consumer")
@@ -225,54 +177,15 @@ class Channel(StdChannel):  # type: ignore[misc]
     def basic_ack(self, delivery_tag: str | None, multiple: bool = False) -> None:
         if multiple:
             raise NotImplementedError("acknowledge each message by itself")
-        self._notify_worker(Worker.acknowledge, delivery_tag)
+        self._consumers.notify_worker(Worker.acknowledge, delivery_tag)
 
     def basic_reject(self, delivery_tag: str | None, requeue: bool = False) -> None:
         if requeue:
-            self._notify_worker(Worker.requeue, delivery_tag)
+            self._consumers.notify_worker(Worker.requeue, delivery_tag)
         else:
-            self._notify_worker(Worker.dead_letter, delivery_tag, "Celery rejected the message; see the worker's log")
-
-    def _register(self) -> None:
-        """Tell the cluster which queues this channel consumes, and how many messages it may hold."""
-        self._notify_worker(Worker.register, list(self._task_consumers), self._capacity)
-
-    def _notify_worker(self, method: Callable[..., None], *arguments: object) -> None:
-        """Call a method of the worker without waiting for it. Calls keep their order."""
-        if self._worker is None:
-            return
-        if self.connection.is_inherited:
-            return  # this is a forked child, and the worker belongs to its parent
-        loop_thread().loop.call_soon_threadsafe(method, self._worker, *arguments)
-
-    def _deliver_task(self, attempt: TaskAttempt) -> bool:
-        """Pass a message to its consumer, and return whether that was possible. Otherwise reject the message."""
-        task = attempt.task
-        consumer = self._task_consumers.get(task.queue)
-        if consumer is None:  # the consumer was cancelled while the message was in transit
-            self.basic_reject(task.id, requeue=True)
-            return False
-
-        is_redelivered = attempt.number > 1 or attempt.releases > 0
-        try:
-            message = decode(task.payload, self, task.id, is_redelivered=is_redelivered)
-        except ValueError as error:
-            log.error("task dead-lettered", task=task.id, queue=task.queue, reason=str(error))
-            self._notify_worker(Worker.dead_letter, task.id, str(error))
-            return False
-        if consumer.no_ack:
-            self.basic_ack(task.id)
-        consumer.callback(message)
-        return True
-
-    def _deliver_broadcast(self, consumer: Consumer, payload: bytes) -> bool:
-        try:
-            message = decode(payload, self, delivery_tag=None, is_redelivered=False)
-        except ValueError as error:
-            log.error("broadcast skipped", queue=consumer.queue, reason=str(error))
-            return False
-        consumer.callback(message)
-        return True
+            self._consumers.notify_worker(
+                Worker.dead_letter, delivery_tag, "Celery rejected the message; see the worker's log"
+            )
 
 
 def _refuse_expiry(queue: str, arguments: dict[str, Any]) -> None:

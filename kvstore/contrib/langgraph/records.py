@@ -31,6 +31,14 @@ _WHOLE: Final = b"="  # =VALUE
 _SPLIT: Final = b">"  # >UPLOAD/ COUNT
 
 
+class Stored(NamedTuple):
+    value: bytes | None
+    revision: int
+
+
+MISSING: Final = Stored(value=None, revision=0)
+
+
 class _SplitRecord(NamedTuple):
     """The record of a value that is stored in parts."""
 
@@ -54,11 +62,11 @@ class Records:
         self._records_prefix = prefix + b"records/"
         self._parts_prefix = prefix + b"parts/"
 
-    async def read(self, path: bytes) -> tuple[bytes | None, int]:
-        """Return a record's value and revision, or None and 0."""
+    async def read(self, path: bytes) -> Stored:
+        """Return a record's value and revision, or `MISSING`."""
         stored = await self._client.get(self._records_prefix + path)
         if not stored.kvs:
-            return None, 0
+            return MISSING
         return await self._read_value(stored.kvs[0])
 
     async def read_all(self, prefix: bytes) -> dict[bytes, bytes]:
@@ -71,17 +79,17 @@ class Records:
             values[record.key.removeprefix(self._records_prefix)] = value
         return values
 
-    async def _read_value(self, record: KeyValue) -> tuple[bytes | None, int]:
+    async def _read_value(self, record: KeyValue) -> Stored:
         """Return a record's value and revision. If it is replaced while its parts are read, follow the new record."""
         if record.value.startswith(_WHOLE):
-            return record.value.removeprefix(_WHOLE), record.mod_revision
+            return Stored(record.value.removeprefix(_WHOLE), record.mod_revision)
 
         path = record.key.removeprefix(self._records_prefix)
         split = _SplitRecord.decode(record.value)
         scan = Scan(self._client, self._parts_prefix + path + split.upload, expected=FIRST_PAGE_PARTS)
         parts = [part.value async for part in scan]
         if len(parts) == split.part_count:
-            return b"".join(parts), record.mod_revision
+            return Stored(b"".join(parts), record.mod_revision)
 
         # Parts are missing, which is normal only if the record has been replaced or deleted meanwhile.
         current = await self._client.get(record.key)
@@ -90,7 +98,7 @@ class Records:
                 f"{record.key!r} has only {len(parts)} of its {split.part_count} parts; were keys deleted by hand?"
             )
         if not current.kvs:
-            return None, 0
+            return MISSING
         return await self._read_value(current.kvs[0])
 
     async def write(
@@ -126,10 +134,12 @@ class Records:
     async def _write_in_parts(
         self, path: bytes, value: bytes, part_bytes: int, conditions: Sequence[Compare], also: Sequence[txn.Request]
     ) -> bool:
+        """Upload the parts, and then commit the record that refers to them."""
         key = self._records_prefix + path
         record = _SplitRecord(upload=uuid4().hex.encode() + b"/", part_count=ceil(len(value) / part_bytes))
         upload_prefix = self._parts_prefix + path + record.upload
         discard_upload = txn.delete(upload_prefix, prefix=True)
+
         try:
             part_keys = await self._upload(upload_prefix, value, part_bytes)
             # It is enough to check the first part: it expires before the others, and a deletion removes all parts.
@@ -144,11 +154,15 @@ class Records:
         except Unavailable:
             raise  # trying to delete the parts would only delay the error
         except ClientError:
-            is_committed = txn.value(key).equals(record.encode())  # an earlier try of the request may have succeeded
-            with suppress(ClientError):
-                await self._client.txn([is_committed], otherwise=[discard_upload])
+            await self._discard_unless_committed(key, record, discard_upload)
             raise
         return result.succeeded
+
+    async def _discard_unless_committed(self, key: bytes, record: _SplitRecord, discard_upload: txn.Request) -> None:
+        """Clean up after a refused write. The parts stay if an earlier try of the request has written the record."""
+        is_committed = txn.value(key).equals(record.encode())
+        with suppress(ClientError):
+            await self._client.txn([is_committed], otherwise=[discard_upload])
 
     async def _upload(self, prefix: bytes, value: bytes, part_bytes: int) -> list[bytes]:
         """Write the parts of a value with a TTL, and return their keys."""
@@ -178,7 +192,7 @@ def _delete_all_except(prefix: bytes, kept_prefix: bytes) -> list[txn.Request]:
 def _remove_ttls(keys: Sequence[bytes]) -> txn.AnyRequest:
     """Return an operation that makes n keys permanent, in about sqrt(n) nested transactions.
 
-    --max-txn-ops counts only the operations along one path of nesting, so this keeps the transaction under that limit.
+    --max-txn-ops counts only the operations along one path of nesting, so 20 groups of 20 keys count as 40, not 400.
     """
     operations = [txn.expire(key, ttl=None) for key in keys]
     width = isqrt(len(operations))
