@@ -110,14 +110,8 @@ class App:
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
         self.endpoints = default_endpoints() if endpoints is None else endpoints
 
-        timeout = options.get("timeout")
-        if isinstance(timeout, timedelta):
-            options["timeout"] = timeout.total_seconds()
-        client_parameters = inspect.signature(Client).parameters
-        if unknown := options.keys() - client_parameters.keys():
-            raise InvalidOption(f"App has no option {min(unknown)}")
-        self._options = options
-        self._connections = Connections(lambda: self.endpoints, options)
+        self._options = _checked_client_options(options)
+        self._connections = Connections(lambda: self.endpoints, self._options)
         self.functions: dict[str, TaskFunction[..., Any]] = {}
         self.hooks = Hooks()
 
@@ -141,6 +135,8 @@ class App:
     def client(self) -> Client:
         """The app's `Client` for the running event loop, for any other calls."""
         return self._connections.client()
+
+    # Registering functions
 
     @overload
     def task(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
@@ -195,8 +191,8 @@ class App:
         The arguments are those of `task`. An exception fails the run at once, so `retries` applies only to attempts
         that are lost or time out. `run_timeout` limits the time between two waits, and `deadline` the whole run.
 
-        strict: a cancellation is asyncio's, and changed code stops the runs that have passed the change, unless it is
-            behind `patched`. The default is the app's `strict_workflows`.
+        strict: cancelling a run raises `asyncio.CancelledError` in it. A run also stops if new code differs from the
+            steps that it has recorded, unless `patched` guards the change. The default is the app's `strict_workflows`.
         """
         strict = self._strict_workflows if strict is None else checked_flag("strict", strict)
         return self._register(partial(WorkflowFunction, strict=strict), function, name, isolated, options)
@@ -213,12 +209,7 @@ class App:
         options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
-            if not callable(function):
-                raise InvalidOption(f"expected a function, not {function!r:.200}; give a task's name as name=")
-            if not name and not hasattr(function, "__qualname__"):
-                raise InvalidOption(f"{function!r:.200} has no name; give the task one with name=")
-            if options.get("id"):
-                raise InvalidOption("id would make every call the same task; give it to using() instead")
+            _check_registrable(function, name, options)
             registered: TaskFunction[..., Any] = wrapper(
                 function, name or function.__qualname__, isolated=isolated, options=options, app=self
             )
@@ -228,6 +219,8 @@ class App:
             return registered
 
         return register if function is None else register(function)
+
+    # Hooks
 
     def around_worker(self, hook: H) -> H:
         """Register a hook that runs on a worker's event loop, around all its work. It may be asynchronous.
@@ -249,13 +242,13 @@ class App:
         """Register a hook that runs around each attempt, in the thread and process of the task's function.
 
         The hook gets the `TaskFunction` and the `Attempt`. It sees the task's exception and may raise another one, but
-        cannot suppress it. The hook may be asynchronous if all the app's functions are.
+        cannot suppress it. The hook may be asynchronous if all the app's functions are asynchronous.
         """
         self.hooks.task.append(hook)
         return hook
 
     def on_outcome(self, hook: H) -> H:
-        """Register a function that gets an `AttemptOutcome` after each attempt, however that has ended.
+        """Register a function that gets an `AttemptOutcome` after each attempt, whatever its outcome.
 
         It runs on the worker's event loop, also for an isolated task, so it must not block. Its exceptions are logged.
         """
@@ -263,6 +256,8 @@ class App:
             raise TypeError("an outcome hook must be a plain function; it can start an asyncio task")
         self.hooks.outcome.append(hook)
         return hook
+
+    # Submitting tasks
 
     async def submit(
         self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs
@@ -300,7 +295,7 @@ class App:
         tasks = take_argument("tasks", tasks, kwargs)
         function = take_function(function, kwargs)
         final_task = function.task(*args, **kwargs)
-        members = enroll(tasks, final_task)
+        members = enroll(tasks, final_task)  # gives the tasks their ids, and links them to the final task
         id_, duplicate = await self.client.tasks._submit_group(members, final_task, GROUP_TASKS, timeout=None)
         handle = self._handle_for_submitted(id_, final_task, function)
         handle.duplicate = duplicate
@@ -308,12 +303,47 @@ class App:
 
     def _handle_for_submitted(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
         """Return a handle for `id_`, with which the cluster has responded to the submission of `task`."""
-        is_same_task = id_.endswith(task.id)  # the cluster adds a prefix if another queue uses the task's id
-        # Otherwise `id_` is an older task with the same unique key, whose result type may differ.
+        # `id_` is normally the task's own id, perhaps with a prefix. If the task's unique key was taken, it is the id
+        # of an older task, whose result may have another type.
+        is_same_task = id_.endswith(task.id)
         decode = function.decode_result if is_same_task else None
         handle: Handle[R] = Handle(self, id_, decode)
         handle._is_exact = True  # the id comes from the cluster, and needs no look-up
         return handle
+
+    def handle(self, id_: str) -> Handle[Any]:
+        """Return a handle for the task with this id."""
+        if not isinstance(id_, str):
+            raise InvalidOption(f"a task's id must be a str, not {type(id_).__name__}")
+        return Handle(self, id_)
+
+    def decode_result(self, name: str, data: bytes) -> Any:
+        """Decode the result of the task `name`, as plain JSON if the app has no such function."""
+        function = self.functions.get(name)
+        if function is None:
+            return json.loads(data or b"null")
+        return function.decode_result(data)
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[Transaction]:
+        """Collect writes and tasks, and commit them atomically at the end of the block.
+
+            async with app.transaction() as change:
+                change.put("orders/7", order)
+                change.submit(send_invoice, 7)
+
+        Afterwards, `change.succeeded` says whether the transaction has committed. Nothing is committed if:
+
+        - the block raises an exception;
+        - a condition is false;
+        - all of the tasks exist already;
+        - there are writes, and a task's unique key is taken.
+        """
+        change = Transaction(self, self.client._calls.limits)
+        yield change
+        await change._commit(self.client)
+
+    # Schedules
 
     async def schedule(self, name: str, task: Task, **when: Unpack[ScheduleOptions]) -> None:
         """Create or replace a schedule that submits `task` repeatedly.
@@ -364,33 +394,25 @@ class App:
         if not self.name:
             raise InvalidOption('declared schedules need an owner; give the app a name, as in App(name="shop")')
 
-    def handle(self, id_: str) -> Handle[Any]:
-        """Return a handle for the task with this id."""
-        if not isinstance(id_, str):
-            raise InvalidOption(f"a task's id must be a str, not {type(id_).__name__}")
-        return Handle(self, id_)
 
-    def decode_result(self, name: str, data: bytes) -> Any:
-        """Decode the result of the task `name`, as plain JSON if the app has no such function."""
-        function = self.functions.get(name)
-        if function is None:
-            return json.loads(data or b"null")
-        return function.decode_result(data)
+def _checked_client_options(options: ClientOptions) -> ClientOptions:
+    """Convert the timeout to seconds, and refuse an option that `Client` does not have."""
+    timeout = options.get("timeout")
+    if isinstance(timeout, timedelta):
+        options["timeout"] = timeout.total_seconds()
+    client_parameters = inspect.signature(Client).parameters
+    if unknown := options.keys() - client_parameters.keys():
+        raise InvalidOption(f"App has no option {min(unknown)}")
+    return options
 
-    @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[Transaction]:
-        """Collect writes and tasks, and commit them atomically at the end of the block.
 
-            async with app.transaction() as change:
-                change.put("orders/7", order)
-                change.submit(send_invoice, 7)
-
-        Afterwards, `succeeded` says whether it has committed. It does not if the block raises an exception, if a
-        condition is false, if all its tasks exist already, or if it has writes and a task's unique key is taken.
-        """
-        change = Transaction(self, self.client._calls.limits)
-        yield change
-        await change._commit(self.client)
+def _check_registrable(function: object, name: str, options: TaskOptions) -> None:
+    if not callable(function):
+        raise InvalidOption(f"expected a function, not {function!r:.200}; give a task's name as name=")
+    if not name and not hasattr(function, "__qualname__"):
+        raise InvalidOption(f"{function!r:.200} has no name; give the task one with name=")
+    if options.get("id"):
+        raise InvalidOption("id would make every call the same task; give it to using() instead")
 
 
 class TaskDecorator(Protocol):

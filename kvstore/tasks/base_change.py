@@ -25,9 +25,9 @@ from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import AppInterface
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
+from kvstore.tasks.key_use import check_outside
 from kvstore.tasks.merging import (
     Write,
-    check_outside,
     inherit_prev_kv,
     merged_position,
     needs_stored_key,
@@ -52,7 +52,7 @@ class Change:
     It has each operation of `kvstore.client.txn` under the same name. A call that would take the transaction past one
     of the cluster's limits raises `RequestTooLarge`, and adds nothing.
 
-    A transaction may write each key only once, so several writes of one key are merged, at the position of the first.
+    A transaction may write each key only once, so several writes of one key are merged into one.
     If the merged write would not have the effect of separate calls, the later call raises `InvalidOption`.
     """
 
@@ -62,15 +62,17 @@ class Change:
         self.tasks: list[Task] = []
         self._app = app
         self._limits = limits
-        self._bytes = 0
+        self._bytes = 0  # the encoded size of all that has been collected
         self._writes: dict[bytes, Write] = {}  # by key: its put, delete or increment in `operations`
         self._increment_options: dict[bytes, object] = {}  # by key: the bounds and the TTL as the caller gave them
         self._range_deletes: list[DeleteRangeRequest] = []
         self._reads: dict[bytes, _Read] = {}  # by key: the reads that the commit checks
 
+    # Collecting conditions, writes and tasks
+
     def when(self, *compares: Compare) -> None:
         """Commit only if these comparisons, built with `kvstore.client.txn`, are true at commit time."""
-        self._grow(sum(compare.ByteSize() for compare in compares), compares=len(compares))
+        self._reserve(sum(compare.ByteSize() for compare in compares), compares=len(compares))
         self.compares += compares
 
     def put(
@@ -89,11 +91,12 @@ class Change:
             self._write(put)
             return
 
+        # The key has an earlier write, which this put replaces.
         if needs_stored_key(put, earlier, keep_ttl=keep_ttl):
             raise _already_written(put.key)
         self._write(put)
         if not keep_ttl:
-            override_expires(self.operations, put, ttl)
+            override_expires(self.operations, put, ttl)  # an earlier `expire` of the key must not undo this TTL
 
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
         """Add a deletion. The arguments are those of `Client.delete`."""
@@ -159,60 +162,25 @@ class Change:
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task and return its id.
 
-        If a task or a step stores that id, and the unique key turns out to be taken, the id leads to the task that
-        has the key. After `App.transaction`, `ids` has the id of that task.
+        The cluster skips the task if an older one has its unique key. After `App.transaction`, `ids` then has the older
+        task's id. In a task or a step, the returned id becomes an alias of the older task if the same commit stores it.
         """
-        task = take_function(function, kwargs).task(*args, **kwargs)
+        function = take_function(function, kwargs)  # it is in `kwargs` if the caller has written `function=...`
+        task = function.task(*args, **kwargs)
         if task.unique_key:
             for earlier in self.tasks:
-                if _unique_name(earlier) == _unique_name(task):
+                if _queue_and_unique_key(earlier) == _queue_and_unique_key(task):
                     return earlier.id
 
         if not is_generated(task.id) and any(earlier.id == task.id for earlier in self.tasks):
             raise InvalidOption(f"the transaction already has a task with the id {task.id}")
         if len(self.tasks) >= TASKS_MAX:
             raise RequestTooLarge(f"a transaction can submit at most {TASKS_MAX} tasks; `submit_group` takes more")
-        self._grow(task.ByteSize())
+        self._reserve(task.ByteSize())
         self.tasks.append(task)
         return task.id
 
-    def _append(self, operation: ops.AnyRequest) -> None:
-        self._grow(operation.ByteSize(), operations=1)
-        self.operations.append(operation)
-
-    def _write(self, write: Write) -> None:
-        """Add a write of a single key, or merge it with an earlier write of that key."""
-        for delete in self._range_deletes:
-            check_outside(delete, write)
-
-        earlier = self._writes.get(write.key)
-        position = None if earlier is None else position_of(self.operations, earlier)
-        if position is None:
-            self._append(write)
-        else:
-            self._replace(position, write)
-        self._writes[write.key] = write
-
-    def _replace(self, position: int, write: Write) -> None:
-        earlier = self._writes[write.key]
-        new_position = merged_position(self.operations, position, earlier, write)
-        inherit_prev_kv(earlier, write)
-        self._grow(write.ByteSize() - earlier.ByteSize())
-        del self.operations[position]
-        self.operations.insert(new_position, write)
-
-    def _grow(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
-        """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
-        operation_count = len(self.operations) + operations
-        condition_count = len(self.compares) + len(self._reads) + compares
-        if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
-            raise RequestTooLarge(
-                f"a transaction can have {self._limits.txn_ops} operations, and as many conditions and checked reads "
-                "(--max-txn-ops)"
-            )
-        if self._limits.request_bytes and self._bytes + size > self._limits.request_bytes:
-            raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
-        self._bytes += size
+    # Reading
 
     def get(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Return the value of a key, or None if it does not exist. It reflects the writes added so far.
@@ -234,13 +202,13 @@ class Change:
             stored = await self._checked_read(name)
         else:
             stored = (await self._read(lambda client: client.get(name))).value
-        return incremented(self._writes, name, stored)
+        return incremented(self._writes, name, stored)  # adds the key's pending increment, if it has one
 
     async def _checked_read(self, key: bytes) -> bytes | None:
         """Read a key once, and remember its revision for the conditions of the commit."""
         if key not in self._reads:
             if self.operations or self.tasks:  # without anything to commit, a read does not count towards the limits
-                self._grow(len(key), compares=1)
+                self._reserve(len(key), compares=1)
             stored = await self._read(lambda client: client.get(key))
             revision = stored.kvs[0].mod_revision if stored.kvs else 0  # a missing key compares as revision 0
             self._reads.setdefault(key, _Read(stored.value, revision))  # a concurrent read may have come first
@@ -259,6 +227,47 @@ class Change:
         if self._app is None:
             raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
         return await call(self._app.client)
+
+    # Building the transaction
+
+    def _append(self, operation: ops.AnyRequest) -> None:
+        self._reserve(operation.ByteSize(), operations=1)
+        self.operations.append(operation)
+
+    def _write(self, write: Write) -> None:
+        """Add a write of a single key, or merge it with an earlier write of that key."""
+        for delete in self._range_deletes:
+            check_outside(delete, write)
+
+        earlier = self._writes.get(write.key)
+        position = None if earlier is None else position_of(self.operations, earlier)
+        if position is None:
+            self._append(write)
+        else:
+            self._replace(position, write)
+        self._writes[write.key] = write
+
+    def _replace(self, position: int, write: Write) -> None:
+        """Replace the key's earlier write, which is at `position`. Raises InvalidOption if they cannot be merged."""
+        earlier = self._writes[write.key]
+        new_position = merged_position(self.operations, position, earlier, write)
+        inherit_prev_kv(earlier, write)
+        self._reserve(write.ByteSize() - earlier.ByteSize())
+        del self.operations[position]
+        self.operations.insert(new_position, write)
+
+    def _reserve(self, size: int, *, operations: int = 0, compares: int = 0) -> None:
+        """Count an addition towards the limits, or raise RequestTooLarge. An unknown limit is 0, and is not checked."""
+        operation_count = len(self.operations) + operations
+        condition_count = len(self.compares) + len(self._reads) + compares
+        if self._limits.txn_ops and max(operation_count, condition_count) > self._limits.txn_ops:
+            raise RequestTooLarge(
+                f"a transaction can have {self._limits.txn_ops} operations, and as many conditions and checked reads "
+                "(--max-txn-ops)"
+            )
+        if self._limits.request_bytes and self._bytes + size > self._limits.request_bytes:
+            raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
+        self._bytes += size
 
     def _conditions(self) -> list[Compare]:
         """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""
@@ -280,7 +289,7 @@ def _already_written(key: bytes) -> InvalidOption:
     return InvalidOption(f"this operation needs the stored state of {key!r:.200}, which the transaction writes")
 
 
-def _unique_name(task: Task) -> tuple[str, str]:
+def _queue_and_unique_key(task: Task) -> tuple[str, str]:
     return task.queue or "default", task.unique_key
 
 

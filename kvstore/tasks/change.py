@@ -8,6 +8,9 @@ A `Transaction` commits at the end of its block:
 An `Attempt` commits when its task completes:
 
     current().put("orders/7", order)
+
+A *workflow* is a task that records its *steps* in a *journal*, so that a later attempt can resume it. The private
+fields of an `Attempt` are hidden from the user's function, but shared by the worker and the workflow engine.
 """
 
 import asyncio
@@ -58,7 +61,7 @@ class Transaction(Change):
         if not is_own_repeat:
             self.duplicates = submitted.duplicates
 
-        if self.result is None:  # there was no transaction, so it has succeeded if any task is new
+        if self.result is None:  # there were only tasks, so the commit has succeeded if any of them is new
             self.succeeded = len(self.duplicates) < len(self.tasks)
         else:
             self.succeeded = self.result.succeeded
@@ -76,7 +79,7 @@ def never() -> bool:
 class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
-    # The worker sets these from the task's assignment.
+    # These defaults apply outside a worker. See `assigned_attempt`.
     _task = Task()  # the source of `headers`, which are decoded only on demand
     _journal: TaskJournalResponse | None = None  # a workflow run's journal, if it came with the assignment
     _time_limit: TimeLimit | None = None  # set if the task has a `run_timeout`, unless it runs on the worker's loop
@@ -109,11 +112,11 @@ class Attempt(Change):
         self._payload = b""  # the encoded arguments
         self._on_append: Callable[[], object] = do_nothing  # called after each new entry of the workflow's journal
         self._is_stopping: Callable[[], bool] = never  # whether the worker is stopping
-        self._run_cache: Any = None  # the worker's `RunCache`
+        self._run_cache: Any = None  # the worker's `RunCache`, which keeps waiting workflows in memory
 
         # What a workflow leaves for the worker to report
-        self._failure: Failure | None = None  # replaces the function's outcome
-        self._received_signals: int | None = None  # set if the workflow has returned
+        self._failure: Failure | None = None  # replaces the function's outcome; unrelated to `failure`
+        self._received_signals: int | None = None  # the number of signals that the workflow read before it returned
 
     @cached_property
     def headers(self) -> dict[str, str]:

@@ -8,51 +8,21 @@ The later write replaces the earlier one. Its position depends on the operations
     expires          put(a, 1), expire(a, 5), put(a, 2, ttl=9)  put(a, 2, ttl=9), expire(a, 9)
     anything else    InvalidOption
 
-`merged_position` applies these rules. Two increments are first added up by `sum_increments`.
+`merged_position` applies these rules. In the third row, `override_expires` then changes the TTL from 5 to 9.
+Two increments are first added up by `sum_increments`.
 """
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import TypeAlias
 
 from kvstore.client import txn as ops
 from kvstore.client.durations import Duration, InvalidOption
-from kvstore.common.transactions import AnyPut, AnyTxn, all_ops
-from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
+from kvstore.common.transactions import AnyPut
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysPutRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.tasks.key_use import uses_key
 
 Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
-
-_OPEN_END: Final = b"\0"  # as a `range_end`: all keys from the first one on
-
-
-def uses_key(operation: Any, key: bytes) -> bool:
-    """Return whether an operation, or one that is nested in it, may read or write the key."""
-    if isinstance(operation, AnyTxn):
-        return any(uses_key(_request_of(op), key) for op in all_ops(operation))
-    if isinstance(operation, SignalRequest):
-        return False
-    if key == operation.key:
-        return True
-    if key < operation.key:
-        return False
-    end: bytes = getattr(operation, "range_end", b"")  # empty for a single key
-    return key < end or end == _OPEN_END
-
-
-def _request_of(op: Any) -> object:
-    """Return the put, delete or other request that one operation of a transaction wraps."""
-    return getattr(op, op.WhichOneof("request") or "")
-
-
-def may_write(nested: AnyTxn, key: bytes) -> bool:
-    """Return whether any branch of a nested transaction changes the key's value."""
-    for op in all_ops(nested):
-        # The fields of the other kinds of request read as empty messages, whose key is empty.
-        if op.request_put.key == key or uses_key(op.request_delete_range, key):
-            return True
-        if isinstance(op, KeysOp) and op.request_increment.key == key:
-            return True
-    return False
 
 
 def position_of(operations: Sequence[ops.AnyRequest], write: Write) -> int | None:
@@ -105,13 +75,15 @@ def _can_move_ahead(earlier: Write, between: Sequence[ops.AnyRequest], later: Wr
 
 def inherit_prev_kv(earlier: Write, later: Write) -> None:
     """Let the later write ask for the key's previous value if the earlier one did."""
-    if not isinstance(later, IncrementRequest) and getattr(earlier, "prev_kv", False):
+    if isinstance(earlier, IncrementRequest) or isinstance(later, IncrementRequest):
+        return  # an increment has no such option
+    if earlier.prev_kv:
         later.prev_kv = True
 
 
 def needs_stored_key(put: AnyPut, earlier: Write, *, keep_ttl: bool) -> bool:
     """Return whether the put keeps a part of the stored key that the earlier write may have changed."""
-    if put.ignore_value or put.ignore_lease:
+    if put.ignore_value or put.ignore_lease:  # etcd's options for keeping the stored value or lease
         return True
     earlier_keeps_ttl = isinstance(earlier, KeysPutRequest) and earlier.keep_ttl
     return keep_ttl and not earlier_keeps_ttl
@@ -126,16 +98,8 @@ def override_expires(operations: Sequence[ops.AnyRequest], put: AnyPut, ttl: Dur
             operation.CopyFrom(ops.expire(put.key, ttl))
 
 
-def check_outside(delete: DeleteRangeRequest, write: Write) -> None:
-    """Refuse a write inside a deleted range. As in etcd, a range with an open end is exempt."""
-    if delete.range_end == _OPEN_END and write.key:  # an empty key is never exempt
-        return
-    if isinstance(write, AnyPut | IncrementRequest) and delete.key <= write.key < delete.range_end:
-        raise InvalidOption(f"a transaction cannot write {write.key!r:.200} and delete a range that contains it")
-
-
 def sum_increments(first: IncrementRequest, second: IncrementRequest) -> IncrementRequest:
-    """Merge two increments that were made with the same options, so that each has a bound only if the other has.
+    """Merge two increments. Both have a minimum or neither has, and likewise a maximum.
 
     The bounds are narrowed, so that they also hold for the value between the increments.
     For example, -5 and then +3, each with the minimum 0, become -2 with the minimum 3.

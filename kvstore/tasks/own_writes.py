@@ -14,7 +14,8 @@ from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import NotANumber
 from kvstore.pb.keys_pb2 import IncrementRequest, KeysPutRequest, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.tasks.merging import Write, may_write, uses_key
+from kvstore.tasks.key_use import may_write, uses_key
+from kvstore.tasks.merging import Write
 
 
 class Written(NamedTuple):

@@ -55,10 +55,11 @@ class Signature:
             return dump_arguments(self._name, args, kwargs)
 
         try:
-            payload = dump_arguments(self._name, *self._convert_arguments(_encode_value, args, kwargs))
+            plain_args, plain_kwargs = self._convert_arguments(_encode_value, args, kwargs)
+            payload = dump_arguments(self._name, plain_args, plain_kwargs)
             self.decode_arguments(payload)  # refuse now what a worker could not decode
         except InvalidOption as error:
-            if self._parameters.may_shift_positions() and args:
+            if self._parameters.may_shift_positions() and args:  # an argument may have got another parameter's type
                 raise InvalidOption(f"{error}; {USE_KEYWORDS}") from error
             raise
         return payload
@@ -141,6 +142,7 @@ def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
 
 
 def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Parse a payload into its positional and keyword arguments, or raise `InvalidPayload`."""
     reason = ""
     try:
         call = json.loads(payload or b"[[], {}]")
@@ -162,6 +164,7 @@ def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any
 
 
 def _dump(what: str, data: object) -> bytes:
+    """Encode JSON. Here and below, `what` names the data in messages, as in "the result of the task resize"."""
     try:
         text = _ENCODER.encode(data)
         keys_became_text = codec.check_keys(text, data)

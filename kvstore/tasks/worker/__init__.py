@@ -6,7 +6,8 @@ expires. When the cluster reports that, the worker stops those tasks and starts 
 The parts of a worker:
 
     Registration   tells the cluster how many attempts to assign, and from which queues
-    Dispatcher     makes a `Job` of each assigned attempt, has it run, and reports its outcome
+    Dispatcher     makes a `Job` of each assigned attempt, and stops the jobs that must end early
+    Executor       has the `Runner` run a job, and the `Reporter` send its outcome
     Runner         calls the task functions: on the event loop, in threads or in `Children` (processes)
     Heartbeats     tells the cluster that the jobs are alive
     Keeper         a process that renews the lease while a task blocks the event loop
@@ -14,14 +15,13 @@ The parts of a worker:
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, final
 
 from kvstore.client.durations import Duration, duration_ms
-from kvstore.client.errors import ClientError, NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
+from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
@@ -31,13 +31,14 @@ from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.processes.pool import Children
 from kvstore.tasks.worker.dispatcher import Dispatcher
+from kvstore.tasks.worker.executor import Executor
 from kvstore.tasks.worker.heartbeats import Heartbeats
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.options import check_count, queue_names, warn_of_ineffective_options, warn_of_skipped_hooks
 from kvstore.tasks.worker.registration import Registration
 from kvstore.tasks.worker.reporter import Reporter
 from kvstore.tasks.worker.runner import Runner
-from kvstore.tasks.worker.task_log import TaskLog
+from kvstore.tasks.worker.task_log import OutageLog, TaskLog
 from kvstore.tasks.worker.until_empty import EmptyQueueWatcher
 
 if TYPE_CHECKING:
@@ -105,9 +106,10 @@ class Worker:
         self._must_sync_schedules = sync_schedules and bool(app.name)
 
         self._stopping = asyncio.Event()
-        self._jobs: dict[int, Job] = {}  # by fencing token; the dispatcher adds and removes them
-        self._outage_since: float | None = None
+        self._jobs: dict[int, Job] = {}  # by fencing token; shared by the parts below
+        self._outage_log = OutageLog()
 
+        # The parts that run functions
         task_log = TaskLog(task_logger)
         self._children = Children(
             app,
@@ -120,6 +122,8 @@ class Worker:
         self._keeper = Keeper(app, self._queues)
         self._runner = Runner(app, concurrency, self._children, self._keeper, task_log, self._stopping)
         self._metrics = self._new_metrics(metrics_address) if metrics_address else None
+
+        # The parts that talk to the cluster
         self._registration = Registration(
             self._queues,
             self._jobs,
@@ -129,23 +133,23 @@ class Worker:
             abandoned_max=ABANDONED_MAX,
         )
         self._heartbeats = Heartbeats(self._jobs, self._runner, self._keeper, self._registration, HEARTBEAT_SECONDS)
-        self._dispatcher = Dispatcher(
-            app, self._jobs, self._runner, Reporter(task_log), self._heartbeats, self._metrics, self._stopping
-        )
+        executor = Executor(app, self._jobs, self._runner, Reporter(task_log), self._metrics)
+        self._dispatcher = Dispatcher(app, self._jobs, executor, self._heartbeats, self._stopping)
         self._dispatch = self._dispatcher.dispatch
 
     def _new_metrics(self, address: str) -> "Metrics":
-        from kvstore.tasks.worker.metrics import Metrics
+        from kvstore.tasks.worker.metrics import Metrics  # most workers do not need its HTTP server
 
-        def problem() -> str:
+        def liveness_problem() -> str:
             return f"{self.abandoned} task functions hang" if self.abandoned >= ABANDONED_MAX else ""
 
+        # Each gauge's name and description, and the function that reads it.
         gauges: dict[tuple[str, str], Callable[[], float]] = {
             ("slots", "The worker's concurrency."): lambda: self._concurrency,
             ("busy_slots", "Slots in which an attempt runs."): lambda: self._runner.busy_slots,
             ("abandoned_functions", "Functions that still run although their attempt is over."): lambda: self.abandoned,
         }
-        return Metrics(address, self._app.functions, self._queues, gauges, problem)
+        return Metrics(address, self._app.functions, self._queues, gauges, liveness_problem)
 
     @property
     def is_stopping(self) -> bool:
@@ -185,6 +189,7 @@ class Worker:
                     await self._runner.close()
 
     async def _run_session(self) -> None:
+        """Take a new lease and work under it. If the lease expires or cannot be granted, return for another try."""
         try:
             if self._must_sync_schedules:
                 await self._sync_schedules()
@@ -193,17 +198,8 @@ class Worker:
         except (SessionExpired, NotFound):
             log.warning("worker lease expired; its tasks were reassigned")
         except (Unavailable, Overloaded) as error:
-            self._note_outage(error)
+            self._outage_log.note(error)
             await asyncio.sleep(RETRY_SECONDS)
-
-    def _note_outage(self, error: ClientError | None) -> None:
-        """Log the start of an outage, or its end if `error` is None. Each is logged only once."""
-        if error is not None and self._outage_since is None:
-            self._outage_since = time.monotonic()
-            log.warning("cluster is unreachable; retrying", reason=error.message)
-        elif error is None and self._outage_since is not None:
-            log.info("cluster is reachable again", seconds=round(time.monotonic() - self._outage_since, 1))
-            self._outage_since = None
 
     async def _sync_schedules(self) -> None:
         try:
@@ -219,8 +215,9 @@ class Worker:
         capacity = self._registration.capacity()
         stream = self._app.client.tasks.work(session.lease, self._queues, capacity, reports_starts=True)
         stream.set_prefetch(self._prefetch)
-        stream.resumption.on_outage = self._note_outage
+        stream.resumption.on_outage = self._outage_log.note
 
+        # These run side by side, and the first one to end closes the session.
         duties = [
             self._heartbeats.run(stream),
             self._read_assignments(session, stream),

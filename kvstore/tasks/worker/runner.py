@@ -1,4 +1,10 @@
-"""Runs a worker's attempts in a limited number of slots: on its event loop, in threads or in child processes."""
+"""Runs a worker's attempts in a limited number of slots: on its event loop, in threads or in child processes.
+
+A `Job` is the worker's record of an attempt. An `Attempt` is what the task's function sees as `current()`, and a `Call`
+combines it with that function and its arguments.
+
+A *workflow* is a task that records its steps in a *journal*, so that a later attempt can resume it.
+"""
 
 import asyncio
 import inspect
@@ -44,7 +50,7 @@ class Runner:
     ) -> None:
         self._app = app
         self._stopping = stopping
-        self._run_cache = RunCache()
+        self._run_cache = RunCache()  # keeps waiting workflows in memory between their attempts
         self._children = children
         self._keeper = keeper  # the process that acts for the worker while its event loop is blocked
         self._log = log
@@ -58,7 +64,7 @@ class Runner:
 
     @property
     def busy_slots(self) -> int:
-        return self._concurrency - self._slots._value
+        return self._concurrency - self._slots._value  # `_value` is the number of free slots
 
     async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
         """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
@@ -81,14 +87,15 @@ class Runner:
             )
             call = Call(self._app, function, attempt, task.payload, results=())
             job.call = call
-            if task.waits_for:  # it is the final task of a group
+
+            if task.waits_for:  # the final task of a group gets the results of the group's other tasks
                 try:
                     call.results = await session.retry(lambda: group_results(job.client.tasks, task))
                 except (ClientError, PermissionError) as error:
                     return Failure.of(error)
 
             if self._children.runs(function):
-                return await self._start_with_child(job, call, stream)
+                return await self._take_child_and_start(job, call, stream)
             return await self._start(job, call, stream)
 
     async def run_suspect(
@@ -119,11 +126,11 @@ class Runner:
         """Return the journal that came with a workflow's assignment, or None if the run must read it itself."""
         assignment = job.assignment
         must_wait = assignment.is_suspect or job.must_confirm_start or self._slots.locked()
-        if must_wait:  # the journal would miss a cancellation during the wait
+        if must_wait:  # if the run were cancelled while the job waits, this copy of the journal would not show it
             assignment.ClearField("journal")
         return assignment.journal if assignment.HasField("journal") else None
 
-    async def _start_with_child(self, job: Job, call: Call, stream: WorkStream) -> Outcome:
+    async def _take_child_and_start(self, job: Job, call: Call, stream: WorkStream) -> Outcome:
         child = await self._children.take(call.function)
         if isinstance(child, Failure):  # no child process could load the function
             return child
@@ -164,6 +171,7 @@ class Runner:
         """Run the function in a child process. After a timeout, it gets KILL_SECONDS to clean up."""
         if job.task.is_workflow:  # a workflow resumes in its next attempt, so it has nothing to clean up
             return await child.run(call, job.note_outage, self._stopping)
+
         calling = asyncio.create_task(child.run(call, job.note_outage))
         try:
             return await asyncio.shield(calling)
@@ -171,10 +179,19 @@ class Runner:
             if not job.has_timed_out:
                 raise
             child.interrupt()
-            await asyncio.wait([calling], timeout=KILL_SECONDS)
-            outcome = calling.result() if calling.done() else None
-            if isinstance(outcome, Failure):  # its traceback shows where the function was when it was stopped
-                return replace(job.timeout_failure(), traceback=outcome.traceback)
-            raise
+            failure = await _failure_within(calling, KILL_SECONDS)
+            if failure is None:
+                raise
+            # The child's traceback shows where the function was when it was interrupted.
+            return replace(job.timeout_failure(), traceback=failure.traceback)
         finally:
             calling.cancel()
+
+
+async def _failure_within(calling: asyncio.Task[Outcome], seconds: float) -> Failure | None:
+    """Return the call's failure, or None if it succeeds or is still running after this time."""
+    await asyncio.wait([calling], timeout=seconds)
+    if not calling.done():
+        return None
+    outcome = calling.result()
+    return outcome if isinstance(outcome, Failure) else None

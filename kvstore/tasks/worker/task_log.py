@@ -1,4 +1,4 @@
-"""The log lines of an attempt."""
+"""A worker's log lines about its attempts and about outages of the cluster."""
 
 import logging
 import time
@@ -7,6 +7,7 @@ from typing import Any, cast, final
 
 import structlog
 
+from kvstore.client.errors import ClientError
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.worker.job import Job
@@ -66,6 +67,21 @@ class TaskLog:
 
     def not_reported(self, job: Job, reason: str) -> None:
         log.warning("could not report task outcome; retrying", **_fields(job), reason=reason)
+
+
+@final
+class OutageLog:
+    def __init__(self) -> None:
+        self._outage_since: float | None = None  # in monotonic time; None while the cluster is reachable
+
+    def note(self, error: ClientError | None) -> None:
+        """Log the start of an outage, or its end if `error` is None. Each is logged only once."""
+        if error is not None and self._outage_since is None:
+            self._outage_since = time.monotonic()
+            log.warning("cluster is unreachable; retrying", reason=error.message)
+        elif error is None and self._outage_since is not None:
+            log.info("cluster is reachable again", seconds=round(time.monotonic() - self._outage_since, 1))
+            self._outage_since = None
 
 
 def _level_check(logger: Any) -> Callable[[int], bool]:
