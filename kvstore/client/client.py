@@ -33,7 +33,7 @@ from kvstore.client.recipes import RecipeCalls
 from kvstore.client.settings import ConnectionSettings, resolve_settings
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
-from kvstore.client.watch import WatchHub
+from kvstore.client.watch_hub import WatchHub
 
 if TYPE_CHECKING:
     from kvstore.client.auth import AuthCalls
@@ -108,7 +108,7 @@ class Client(
         self._connect_again: Callable[[], Client] | None = None
         if make_channel is None:
             self._connect_again = partial(_second_client, settings, self._membership)
-            self._pool.connections.on_connect = self._membership.schedule_poll
+            self._pool.connections.notify_on_connect(self._membership.schedule_poll)
 
     async def __aenter__(self) -> Self:
         return self

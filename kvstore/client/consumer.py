@@ -155,7 +155,7 @@ class Consumer:
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
         is_committed = await self._complete_with_retries(message, complete, has_writes=bool(encoded_writes))
         if is_committed:
-            self._inbox.forget(message.token)
+            self._inbox.receiver.forget(message.token)
             self._remember_done(message, encoded_writes, is_repeat=not was_assigned)
         return is_committed
 
@@ -171,7 +171,7 @@ class Consumer:
                 outcome = await self._inbox.await_acknowledgement([message.token], retry_rate_limited(complete))
                 return outcome.completed
             except StaleAttempt:  # the message is no longer assigned to this consumer
-                self._inbox.forget(message.token)
+                self._inbox.receiver.forget(message.token)
                 if has_writes and _may_be_forgotten(uncertain_since):
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
@@ -220,4 +220,4 @@ class Consumer:
             warn(FAILED_TOO_LATE)
             return  # a failure report could overtake the batched acknowledgement
         self._spans.failed(message, error)
-        await self._inbox.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)
+        await self._inbox.receiver.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)

@@ -27,7 +27,8 @@ from kvstore.client.types import (
     key_range,
     to_bytes,
 )
-from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
+from kvstore.client.watch import Watch, WatchOptions, watch_request
+from kvstore.client.watch_hub import WatchHub
 from kvstore.common import levels
 from kvstore.pb import keys_pb2, rpc_pb2
 

@@ -32,8 +32,9 @@ from kvstore.client.topics.options import OnGap, RetryOptions, check_on_gap, sub
 from kvstore.client.topics.ordered.candidate import Candidate
 from kvstore.client.topics.ordered.loops import LoopGuard
 from kvstore.client.topics.ordered.registration import DELETED, Registration
+from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
 from kvstore.client.topics.ordered.subscriber import Subscriber
-from kvstore.client.topics.ordered.turn import NO_OFFSET, Turn
+from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.spans import ConsumerSpans
 from kvstore.client.types import Bytes, Change, Message, key_range
@@ -165,7 +166,7 @@ class Subscription:
     @property
     def is_caught_up(self) -> bool:
         """Whether the changes that existed when iteration began have been delivered."""
-        return self._subscriber_or_none is not None and self._subscriber_or_none.is_caught_up
+        return self._subscriber_or_none is not None and self._subscriber_or_none.delivery.is_caught_up
 
     def __aiter__(self) -> AsyncIterator[Change]:
         """Yield the changes after the offset. Raises `RuntimeError` while another task is iterating."""
@@ -186,28 +187,30 @@ class Subscription:
     # The steps of an iteration, which SyncSubscription also uses.
 
     async def _restart(self) -> None:
-        await self._subscriber.restart()
+        await self._subscriber.delivery.restart()
 
     def _next_ready(self) -> Change | None:
-        return None if self._subscriber_or_none is None else self._subscriber_or_none.next_ready()
+        return None if self._subscriber_or_none is None else self._subscriber_or_none.delivery.next_ready()
 
     async def _next(self) -> Change | PendingGap | None:
         """Wait for the next change or gap. Returns None once any thread or task has left the `async with` block."""
         while True:
-            item = await self._subscriber.next()
+            item = await self._subscriber.delivery.next()
             if not self._candidate.is_entered:
                 return None
+            if isinstance(item, MessagesPruned):
+                skip_gap = partial(self._subscriber.delivery.skip_gap, item)
+                return PendingGap(item, self._on_gap, mark_seen=skip_gap)
             if item is not None:
-                break
+                return item
+            await self._take_next_turn()
 
-            # This subscriber has lost or released the lock.
-            self._raise_background_error()
-            await self._subscriber.close()
-            await self._subscriber.turn.prepare_next_turn()  # raises if another subscriber has taken over
-            await self._take_turn()
-        if isinstance(item, MessagesPruned):
-            return PendingGap(item, self._on_gap, partial(self._subscriber.skip_gap, item))
-        return item
+    async def _take_next_turn(self) -> None:
+        """Wait for the lock again, after this subscriber has lost or released it."""
+        self._raise_background_error()
+        await self._subscriber.close()
+        await self._subscriber.turn.prepare_next_turn()  # raises if another subscriber has taken over
+        await self._take_turn()
 
     def _raise_background_error(self) -> None:
         if self._subscriber.turn.error is not None:
@@ -240,9 +243,12 @@ class Subscription:
         If this subscriber crashes before the commit, the next one receives the change again. If the cluster refuses the
         commit, the next `ack`, the next iteration or the end of the block raises the error.
         """
-        if self._subscriber_or_none is None or not self._subscriber_or_none.try_ack(change):
-            self._raise_background_error()
-            await self._subscriber.ack(self._subscriber.validated_change(change))
+        subscriber = self._subscriber_or_none
+        if subscriber is not None and subscriber.try_ack(change):
+            return  # the common case: the change has just been delivered
+
+        self._raise_background_error()
+        await self._subscriber.ack(self._subscriber.validated_change(change))
 
     def has(self, change: Change | Message) -> bool:
         """Return whether `done` can still commit the change, as far as this subscriber knows."""

@@ -89,12 +89,12 @@ class Call(Generic[Q, R]):
         self._deadline = self._dialing_since + self.timeout
         self.busy_endpoints = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
         self._hedge_count = 0
-        self._diversions = Diversions(pool)
+        self._diversions = Diversions(pool)  # the refusals with which unhealthy members have sent the call elsewhere
 
     async def run(self, first_attempt: FirstAttempt[R] | None = None) -> R:
         """Make attempts until one has an outcome or the deadline has passed."""
         while True:
-            endpoint = self._pool.pick(self.busy_endpoints) if first_attempt is None else first_attempt.endpoint
+            endpoint = first_attempt.endpoint if first_attempt else self._pool.pick(avoid=self.busy_endpoints)
             try:
                 if first_attempt is not None:
                     return await self._resume(first_attempt)
@@ -106,9 +106,10 @@ class Call(Generic[Q, R]):
                     raise
                 raise Unavailable(CLIENT_CLOSED, outcome_unknown=self.is_write) from None
             except ClientError as error:
-                first_attempt = None
+                first_attempt = None  # it has failed, so the next round sends the request itself
                 self._note_failure(error, endpoint)
-                if not await self._back_off(error, endpoint):
+                should_retry = await self._back_off(error, endpoint)
+                if not should_retry:
                     raise self._error_to_raise(error) from None
 
     @property
@@ -130,7 +131,8 @@ class Call(Generic[Q, R]):
             # taken, so that a login can still succeed if all members are slow.
             elapsed = self.timeout - seconds_left
             login_seconds = min(seconds_left / 2, LOGIN_SECONDS / 2 + elapsed)
-        await endpoint.connect(self._time_for_member(min(self._dial_timeout, seconds_left)), login_seconds)
+        dial_seconds = self._time_for_member(min(self._dial_timeout, seconds_left))
+        await endpoint.connect(dial_seconds, login_seconds)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if self.is_idempotent:
@@ -148,8 +150,10 @@ class Call(Generic[Q, R]):
     def _hedged_round_trip(self, endpoint: Endpoint, sent: FirstAttempt[R] | None = None) -> Awaitable[R]:
         """Make a round trip. If it is slow, `Hedge` calls `start_hedge`, and the first outcome counts."""
         delay = hedge_delay(self._pool, self.timeout, self.is_cheap_to_copy, self._hedge_count)
-        seconds = self._time_for_member(self._seconds_left) if self.saves_time_for_retry else self._seconds_left
-        if delay is None:
+        seconds = self._seconds_left
+        if self.saves_time_for_retry:
+            seconds = self._time_for_member(seconds)
+        if delay is None:  # no other member could help
             return self._round_trip(endpoint, seconds, sent)
 
         sent_at = self._loop.time() if sent is None else sent.sent_at
@@ -173,11 +177,13 @@ class Call(Generic[Q, R]):
 
         pending = None if sent is None else sent.response
         try:
-            if self._pool.credentials is not None:
-                pending = endpoint.call_with_login(partial(self._send, endpoint, seconds), seconds, pending)
-            elif pending is None:
-                pending = self._send(endpoint, seconds)
-            response = await pending
+            if self._pool.credentials is not None:  # a rejected token needs a login, and then the request again
+                send = partial(self._send, endpoint, seconds)
+                response = await endpoint.call_with_login(send, seconds, sent=pending)
+            elif pending is not None:
+                response = await pending
+            else:
+                response = await self._send(endpoint, seconds)
         except rpc_error() as failure:
             raise self._on_rpc_error(failure, endpoint) from None
 

@@ -16,7 +16,7 @@ from kvstore.client.calls.endpoint import Endpoint
 @final
 class Connections:
     def __init__(self, make_channel: Callable[[str], Any], credentials: Credentials | None) -> None:
-        self.on_connect: Callable[[], None] | None = None  # called whenever a call needs to connect to any endpoint
+        self._on_connect: Callable[[], None] | None = None
         self._make_channel = make_channel
         self._credentials = credentials
         self._by_url: dict[str, Endpoint] = {}
@@ -27,9 +27,13 @@ class Connections:
             self._by_url[url] = Endpoint(url, self._make_channel, self._credentials, self._report_connect)
         return self._by_url[url]
 
+    def notify_on_connect(self, callback: Callable[[], None]) -> None:
+        """Run `callback` whenever a call needs to connect to any endpoint."""
+        self._on_connect = callback
+
     def _report_connect(self) -> None:
-        if self.on_connect is not None:
-            self.on_connect()
+        if self._on_connect is not None:
+            self._on_connect()
 
     async def discard_if_disconnected(self, url: str) -> None:
         """Close a channel that would redial for ever. A connected channel stays, since calls may still be using it."""

@@ -25,11 +25,15 @@ _OK: Final = Code.OK  # saves an attribute lookup in each call
 
 def fast_path_rpc(endpoint: Endpoint, method: Callable[[Endpoint], Any], timeout: float) -> Any:
     """Return the endpoint's RPC if an attempt can take the fast path there, or else None."""
-    if timeout > 0 and endpoint.is_ready and not endpoint.balancer.has_hung_member():
-        rpc = method(endpoint)
-        if hasattr(rpc, "begin"):  # only native channels have it
-            return rpc
-    return None
+    can_send_now = timeout > 0 and endpoint.is_ready
+    if not can_send_now:
+        return None
+    if endpoint.balancer.has_hung_member():  # the request may have to be sent twice
+        return None
+    rpc = method(endpoint)
+    if not hasattr(rpc, "begin"):  # only native channels have it
+        return None
+    return rpc
 
 
 def first_headers(pool: EndpointPool) -> Headers:
@@ -74,11 +78,16 @@ class Dispatcher:
         endpoint = pool.pick()
         rpc = fast_path_rpc(endpoint, method, timeout)
         wants_key = call_class is KeyedWrite
-        if rpc is None or (wants_key and not key_source.is_fresh()):
+        must_query_support = wants_key and not key_source.is_fresh()
+        if rpc is None or must_query_support:
             return await self.new_call(call_class, method, request, timeout, is_idempotent).run()
 
         # 2. Make the idempotency key. It holds only for this cluster and user, and either may change during the wait.
-        idempotency_key = key_source.new_key() if wants_key and key_source.is_supported else ""
+        idempotency_key = ""
+        is_repeatable = is_idempotent
+        if wants_key and key_source.is_supported:
+            idempotency_key = key_source.new_key()
+            is_repeatable = True
         cluster_id = key_source.cluster_id
         has_user = pool.credentials is not None and pool.credentials.token != ""
 
@@ -86,8 +95,9 @@ class Dispatcher:
         attempt_timeout = timeout
         if is_idempotent and call_class.saves_time_for_retry and len(pool.endpoints) > 1:
             attempt_timeout /= 2  # leaves time for another member
-        is_repeatable = is_idempotent or idempotency_key != ""
-        hedge_after = hedge_delay(pool, timeout, call_class.is_cheap_to_copy) if is_repeatable else None
+        hedge_after = None
+        if is_repeatable:
+            hedge_after = hedge_delay(pool, timeout, call_class.is_cheap_to_copy)
 
         # 4. Send the request, and wait until the attempt has ended or should be hedged.
         wake_after = hedge_after or attempt_timeout
@@ -110,7 +120,7 @@ class Dispatcher:
         # 5. The attempt has failed or is slow, so a `Call` takes over.
         first_attempt: FirstAttempt[R] = FirstAttempt(
             endpoint=endpoint,
-            response=rpc.call_of(stream),
+            response=rpc.call_of(stream),  # an awaitable for the outcome of the stream
             sent_at=sent_at,
             may_be_hedged=hedge_after is not None,
             idempotency_key=idempotency_key,

@@ -50,7 +50,7 @@ class EndpointPool:
         self.configured_urls = _parse_urls(urls)
         self.endpoints = [self.connections.get(url) for url in self.configured_urls]  # `learn` changes this list
         self._preferred = 0  # the index of the endpoint that is tried first
-        self._stays_until = 0.0  # until this loop time, the client accepts an unhealthy member; 0 if it never had to
+        self._accepts_unhealthy_until: float | None = None  # in the loop's time; see `stay_with`
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     @cached_property
@@ -73,8 +73,7 @@ class EndpointPool:
         removed: the configured endpoints that are no longer members.
         """
         remaining = [url for url in self.configured_urls if url not in removed]
-        addresses = {url.removeprefix("http://") for url in remaining}
-        discovered = [url for url in dict.fromkeys(urls) if url.removeprefix("http://") not in addresses]
+        discovered = _without_repeats(urls, known=remaining)
         if any(url.startswith("https://") for url in self.configured_urls):
             discovered = [url for url in discovered if url.startswith("https://")]
 
@@ -129,9 +128,8 @@ class EndpointPool:
         """Start the endpoint's backoff, and prefer the next endpoint."""
         if not endpoint.failures:
             endpoint.failing_since = _now()
-        # Concurrent calls fail together, so the number of failures says little about the length of the outage.
-        outage_limit = BACKOFF_SECONDS_MIN + BACKOFF_SHARE * (_now() - endpoint.failing_since)
-        backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, outage_limit, BACKOFF_SECONDS_MAX)
+        backoff = _backoff_seconds(endpoint.failures, outage_seconds=_now() - endpoint.failing_since)
+
         endpoint.balancer.samples_left = SAMPLES  # check again whether the endpoint is a load balancer
         endpoint.failures = min(endpoint.failures + 1, FAILURES_MAX)
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
@@ -169,18 +167,18 @@ class EndpointPool:
             endpoint.balancer.probe(interval)
             return endpoint.balancer.has_hung_member()
         other_probes: list[Query] = [other.probe_quorum for other in self.in_preferred_order(avoid=[endpoint])]
-        endpoint.hang_detector.probe([endpoint.probe_quorum], other_probes, interval)
+        endpoint.hang_detector.probe(suspects=[endpoint.probe_quorum], witnesses=other_probes, interval=interval)
         return endpoint.hang_detector.hangs
 
     @property
     def wants_diversion(self) -> bool:
         """Whether requests should ask an unhealthy member to refuse them, so that they move to another member."""
-        return not self._stays_until or self._stays_until < _now()
+        return self._accepts_unhealthy_until is None or self._accepts_unhealthy_until < _now()
 
     def stay_with(self, unfit: Endpoint) -> None:
         """Keep using an unhealthy member for a while, because no healthy member could be reached."""
         if not unfit.balancer.is_present:  # behind a load balancer, the next request may reach a better member
-            self._stays_until = _now() + STAY_SECONDS
+            self._accepts_unhealthy_until = _now() + STAY_SECONDS
         self.prefer(unfit)
 
 
@@ -189,6 +187,19 @@ def _parse_urls(urls: str | Sequence[str]) -> list[str]:
     if not distinct_urls:
         raise ValueError("a client needs at least one endpoint")
     return distinct_urls
+
+
+def _without_repeats(urls: Sequence[str], known: Sequence[str]) -> list[str]:
+    """Return each URL that is not known, once. A known "a:1" also covers "http://a:1"."""
+    known_addresses = {url.removeprefix("http://") for url in known}
+    return [url for url in dict.fromkeys(urls) if url.removeprefix("http://") not in known_addresses]
+
+
+def _backoff_seconds(failures: int, outage_seconds: float) -> float:
+    exponential = BACKOFF_SECONDS_MIN * 2.0**failures
+    # Concurrent calls fail together, so even a brief outage can cause many failures.
+    outage_limit = BACKOFF_SECONDS_MIN + BACKOFF_SHARE * outage_seconds
+    return min(exponential, outage_limit, BACKOFF_SECONDS_MAX)
 
 
 def with_jitter(seconds: float) -> float:

@@ -36,15 +36,18 @@ def slow_seconds(timeout: float) -> float:
 def hedge_delay(pool: EndpointPool, timeout: float, is_cheap_to_copy: bool, earlier_hedges: int = 0) -> float | None:
     """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
     if len(pool.endpoints) > 1:
-        return slow_seconds(timeout) if earlier_hedges < HEDGES_MAX else None
+        would_help = True
+        hedges_max = HEDGES_MAX
+    elif pool.preferred.balancer.has_hung_member():
+        would_help = is_cheap_to_copy  # each attempt already goes through the load balancer twice
+        hedges_max = balancer.HEDGES_MAX
+    else:
+        would_help = pool.may_have_alternative  # the only endpoint may turn out to be a load balancer
+        hedges_max = balancer.HEDGES_MAX
 
-    # A single endpoint leads to another member only if it is a load balancer.
-    if pool.preferred.balancer.has_hung_member():
-        if not is_cheap_to_copy:  # each attempt is already sent twice
-            return None
-    elif not pool.may_have_alternative:
-        return None
-    return slow_seconds(timeout) if earlier_hedges < balancer.HEDGES_MAX else None
+    if would_help and earlier_hedges < hedges_max:
+        return slow_seconds(timeout)
+    return None
 
 
 class Hedged(Protocol):
@@ -70,7 +73,7 @@ class Hedge:
     ) -> None:
         self._second_attempt: asyncio.Task[Any] | None = None
         self._is_waiting = True  # the caller still awaits the slow attempt
-        self._has_interrupted = False
+        self._has_cancelled_caller = False
         caller = asyncio.current_task(loop)
         assert caller is not None
         self._caller = caller
@@ -78,19 +81,20 @@ class Hedge:
         self._call = call
         self._endpoint = endpoint
         self._pool = pool
-        self._timer_key = pool.timers.add(self, start_at)
+        self._timer_key = pool.timers.add(self, start_at)  # calls `expire` at that time
 
     async def race(self, first_attempt: Awaitable[T]) -> T:
         """Return or raise the outcome of whichever attempt settles the call."""
         try:
             response = await first_attempt
         except BaseException as error:
-            has_second_won = self._stop_waiting()
-            does_second_decide = has_second_won or not self._is_final(error)
-            if self._second_attempt is not None and does_second_decide:
-                self._call.busy_endpoints -= {self._endpoint}
-                return cast(T, await self._second_attempt)
-            raise
+            has_second_won = self._stop_waiting()  # if so, `error` is the cancellation that ended this wait
+            if self._second_attempt is None:
+                raise
+            if not has_second_won and self._is_final(error):
+                raise
+            self._call.busy_endpoints -= {self._endpoint}
+            return cast(T, await self._second_attempt)
         else:
             self._stop_waiting()
             return response
@@ -101,13 +105,14 @@ class Hedge:
     def expire(self) -> None:
         """Start the second attempt, or check again later. The pool's timers call this when the delay is over."""
         if not self._would_help():
-            self._timer_key = self._pool.timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
+            next_check_at = self._caller.get_loop().time() + self._call.poll_seconds
+            self._timer_key = self._pool.timers.add(self, next_check_at)
             return
 
         self._second_attempt = self._call.start_hedge(self._endpoint)
         if self._call.is_prompt:
             self._endpoint.hedge_limit.add(self._second_attempt, self._is_final)
-        self._second_attempt.add_done_callback(self._done)
+        self._second_attempt.add_done_callback(self._on_second_attempt_done)
 
     def _would_help(self) -> bool:
         """Return whether to start the second attempt now.
@@ -127,13 +132,13 @@ class Hedge:
         """Return whether the error is the call's result, so that no other attempt is worth waiting for."""
         return is_final_error(error, self._call.is_idempotent)
 
-    def _done(self, task: "asyncio.Task[Any]") -> None:
+    def _on_second_attempt_done(self, task: "asyncio.Task[Any]") -> None:
         """If the second attempt has settled the call, cancel the caller's wait for the slow attempt."""
         error = None if task.cancelled() else task.exception()
         if not self._is_waiting:
             return
         if error is None or self._is_final(error):
-            self._has_interrupted = True
+            self._has_cancelled_caller = True
             self._caller.cancel()
 
     def _stop_waiting(self) -> bool:
@@ -143,7 +148,7 @@ class Hedge:
         """
         self._is_waiting = False
         self._pool.timers.remove(self, self._timer_key)
-        if not self._has_interrupted:
+        if not self._has_cancelled_caller:
             return False
 
         # Withdraw this hedge's cancellation, as `asyncio.timeout` does. A cancellation from elsewhere must still reach

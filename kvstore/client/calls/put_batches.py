@@ -1,5 +1,8 @@
 """Sends the concurrent puts of one event loop iteration in one call of Keys.PutMany, which saves most of their cost.
 
+    put a        no other put is in progress, so it is sent at once with KV.Put
+    put b, c     a is in progress, so they share a `PutBatch`, which is sent in the loop's next iteration
+
 A batch is only the first attempt of its puts. Each put has its own idempotency key, and if it fails or is slow, it
 continues alone as a `KeyedWrite`.
 """
@@ -81,10 +84,13 @@ class PutBatch:
         if self._stream.code is not None:  # the call has failed before it had the futures
             self._stream.wake()
 
-    def revision(self, position: int) -> int:
-        """Return the revision of a put, or 0 unless the put is known to have succeeded."""
+    def revision(self, position: int) -> int | None:
+        """Return the revision of a put, or None if the put has failed or has no response yet."""
         response = self._stream.response
-        return 0 if response is None else response.revisions[position]
+        if response is None:
+            return None
+        revision: int = response.revisions[position]
+        return revision or None  # the member reports 0 for a failed put
 
     async def response(self, position: int, request: PutRequest) -> PutResponse:
         """Wait for the outcome of a put, and return or raise what a call of KV.Put would."""
@@ -103,7 +109,7 @@ class PutBatch:
         for failure in stream.response.failures:
             if failure.position == position:
                 raise _as_rpc_error(failure.code, failure.error)
-        return PutResponse(header=ResponseHeader(revision=self.revision(position)))
+        return PutResponse(header=ResponseHeader(revision=stream.response.revisions[position]))
 
     def _raise_if_disconnected(self) -> None:
         if not self.endpoint.is_connected:
@@ -147,7 +153,7 @@ class PutBatcher:
             position, waiter = batch.add(key, value, idempotency_key, size)
             await waiter
             revision = batch.revision(position)
-            if revision:
+            if revision is not None:
                 self._pool.succeeded(batch.endpoint)
                 return revision
             request = PutRequest(key=key, value=value)
@@ -201,8 +207,10 @@ class PutBatcher:
 
     def _can_batch(self, endpoint: Endpoint, timeout: float) -> bool:
         has_keys = self._dispatcher.retry_writes and self._key_source.is_supported and self._key_source.is_fresh()
-        if not has_keys or fast_path_rpc(endpoint, lambda e: e.keys.PutMany, timeout) is None:
-            return False
+        if not has_keys:
+            return False  # a put could not be retried after its batch has failed
+        if fast_path_rpc(endpoint, lambda e: e.keys.PutMany, timeout) is None:
+            return False  # only a connected channel of kvstore's own gRPC client can send a batch
         is_suspended = asyncio.get_running_loop().time() < endpoint.batches_from
         return not is_suspended
 

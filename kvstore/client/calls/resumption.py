@@ -1,17 +1,19 @@
 """Reconnects the long-lived streams: those of watches, keep-alives, workers and consumers.
 
-async def run_stream(endpoint):
-    call = endpoint.watch.Watch(requests, metadata=resumption.metadata)
-    async for message in resumption.messages(call):
-        resumption.succeeded()
+    async def run_stream(endpoint):
+        call = endpoint.watch.Watch(requests, metadata=resumption.metadata)
+        async for message in resumption.messages(call):
+            resumption.succeeded()
 
-permanent_error = await resumption.run(run_stream, dial_timeout)
+    permanent_error = await resumption.run(run_stream, dial_timeout)
+
+`run` picks a member, connects, and calls `run_stream`. When that fails, it waits as the error demands, and starts over.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeVar, final
 
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint
@@ -33,6 +35,13 @@ OUTAGE_SECONDS: Final = 2.0
 LATE_TOKEN_SECONDS: Final = 60.0
 # A member without a leader gets no events, so "hasleader" makes it close the stream.
 STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, FREQUENT))
+
+
+class _Avoidance(NamedTuple):
+    """A member that has stopped responding, and gets no new stream for a while."""
+
+    endpoint: Endpoint
+    until: float  # in the loop's time
 
 
 @final
@@ -68,9 +77,8 @@ class Resumption:
         self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
 
-        self._endpoint = pool.preferred
-        self._avoided_endpoint = self._endpoint
-        self._avoids_until = 0.0
+        self._endpoint = pool.preferred  # where the current stream runs
+        self._avoidance: _Avoidance | None = None
 
         self._has_ever_worked = False  # this stream or an earlier one has delivered a message
         self._silence = SilenceTimer(pool)
@@ -142,15 +150,14 @@ class Resumption:
         If it was the leader, the other members refuse streams until they have elected a new one. Those refusals must
         not send the stream back to this member.
         """
-        self._avoided_endpoint = silent
-        self._avoids_until = _now() + OUTAGE_SECONDS
+        self._avoidance = _Avoidance(silent, until=_now() + OUTAGE_SECONDS)
 
     def _endpoints_to_avoid(self) -> list[Endpoint]:
-        if _now() >= self._avoids_until:
+        if self._avoidance is None or _now() >= self._avoidance.until:
             return []
         if isinstance(self.last_failure, NotConnected):  # the avoided member may be the only one within reach
             return []
-        return [self._avoided_endpoint]
+        return [self._avoidance.endpoint]
 
     def pick(self) -> Endpoint:
         """Choose the endpoint for the next stream, and remember it."""
@@ -161,10 +168,13 @@ class Resumption:
         """Note that the stream has delivered a message, which ends any outage."""
         self._pool.succeeded(self._endpoint)
         self._interruption.token_refused_at = None
-        if self._interruption.began_at is not None or not self._has_ever_worked:
+        was_interrupted = self._interruption.began_at is not None
+        if was_interrupted or not self._has_ever_worked:
             self._interruption = _Interruption(self._pool)
             self._has_ever_worked = True
             self.on_outage(None)
+
+    # After a failure
 
     async def wait_to_resume(self, error: ClientError) -> bool:
         """Wait until the next stream may be opened. Returns False if that would not help."""
@@ -180,7 +190,10 @@ class Resumption:
         if is_temporary(error) or is_refused_by_learner(error, self._pool):
             await self._fail_over(error)
             return True
+        return await self._wait_for_new_token(error)
 
+    async def _wait_for_new_token(self, error: ClientError) -> bool:
+        """Back off and return True if the error is a rejected token, and the next attempt may have a valid one."""
         was_token_rejected = self._endpoint.discard_token_if_rejected(error)
         if not was_token_rejected:
             return False

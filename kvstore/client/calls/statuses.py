@@ -125,4 +125,6 @@ def _http_status(details: str) -> int | None:
     if not details.startswith(_HTTP_STATUS_PREFIX):
         return None
     digits = details.removeprefix(_HTTP_STATUS_PREFIX)[:3]
-    return int(digits) if digits.isdecimal() else None
+    if not digits.isdecimal():
+        return None
+    return int(digits)

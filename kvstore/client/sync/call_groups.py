@@ -2,9 +2,7 @@
 
 from kvstore.client.auth import AuthCalls
 from kvstore.client.blocking import Blocking, blocking
-from kvstore.client.blocking.wrappers import (
-    iterating,
-)
+from kvstore.client.blocking.wrappers import iterating
 from kvstore.client.tasks import TaskCalls
 
 

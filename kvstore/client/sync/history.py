@@ -9,9 +9,7 @@ from collections.abc import Iterator
 from typing import Generic, TypeVar
 
 from kvstore.client.blocking import Blocking
-from kvstore.client.blocking.wrappers import (
-    iterate,
-)
+from kvstore.client.blocking.wrappers import iterate
 from kvstore.client.history import Difference, Differences, Past, PastKeys
 from kvstore.client.types import KeyValue
 

@@ -11,11 +11,7 @@ from collections.abc import Iterator
 from typing import Any, Generic, Protocol, TypeVar
 
 from kvstore.client.blocking import blocking
-from kvstore.client.blocking.wrappers import (
-    BlockingContext,
-    iterate,
-    iterating,
-)
+from kvstore.client.blocking.wrappers import BlockingContext, iterate, iterating
 from kvstore.client.lease import KeepAlive
 from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import Lock

@@ -13,9 +13,7 @@ from collections.abc import Iterator
 from typing import Any, TypeVar
 
 from kvstore.client.blocking import blocking
-from kvstore.client.blocking.wrappers import (
-    BlockingContext,
-)
+from kvstore.client.blocking.wrappers import BlockingContext
 from kvstore.client.consumer import Consumer
 from kvstore.client.errors import WatchCanceled
 from kvstore.client.subscription import Subscription

@@ -10,10 +10,7 @@ from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.task_ids import mentions_skippable_task_id, new_id, warn_if_reused
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.completions import CompletionBatcher
-from kvstore.client.tasks.records import (
-    Completed,
-    state_name,
-)
+from kvstore.client.tasks.records import Completed, state_name
 from kvstore.common import levels
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb

@@ -8,9 +8,7 @@ from kvstore.client.durations import InvalidOption
 from kvstore.client.task_ids import is_generated, new_id
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.groups import PART_TASKS, submit_in_parts
-from kvstore.client.tasks.records import (
-    Submitted,
-)
+from kvstore.client.tasks.records import Submitted
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task
@@ -39,7 +37,7 @@ class SubmittingCalls(TaskCallsBase):
             if not task.id:
                 task.id = new_id()
             if task.unique_key or task.keep_ms or not is_generated(task.id):
-                # The cluster may already have forgotten this id, or may report the retry as a duplicate task.
+                # By the time of a retry, the cluster may have forgotten this id, or may report a duplicate task.
                 needs_idempotency_key = True
 
         write = self._write if needs_idempotency_key else self._write_without_key
@@ -48,12 +46,15 @@ class SubmittingCalls(TaskCallsBase):
             response = await write(lambda e: e.tasks.Submit, request, timeout)
 
         ids = tuple(response.ids[:])  # slicing a protobuf list is faster than iterating over it
-        outcome = None if txn is None else txn_result(response)
-        # Skip the search for duplicates in the common case: a single new task that got the id it requested.
-        got_requested_id = len(tasks) == 1 and ids == (tasks[0].id,)
-        may_have_duplicates = response.repeated or response.duplicates or not got_requested_id
-        duplicates = _duplicate_ids(tasks, response) if may_have_duplicates else ()
-        return Submitted(ids, response.repeated, outcome, duplicates)
+        outcome = None
+        if txn is not None:
+            outcome = txn_result(response)
+
+        reports_duplicates = response.repeated or response.duplicates
+        is_one_task_with_own_id = len(tasks) == 1 and ids == (tasks[0].id,)
+        if is_one_task_with_own_id and not reports_duplicates:  # the common case, which needs no search
+            return Submitted(ids, repeated=False, txn=outcome)
+        return Submitted(ids, response.repeated, outcome, _duplicate_ids(tasks, response))
 
     async def submit_group(
         self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
@@ -70,19 +71,7 @@ class SubmittingCalls(TaskCallsBase):
     ) -> tuple[str, bool]:
         """Return the final task's id, and whether the group existed already."""
         group = [last, *tasks]
-        if any(task.unique_key for task in group):
-            raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
-
-        last.id = last.id or new_id()
-        last.waits_for = len(tasks)
-        if not tasks:
-            last.allow_failures = False  # the final task of an empty group is an ordinary task
-
-        for task in tasks:
-            task.id = task.id or new_id()
-            task.then = last.id
-        if len({task.id for task in group}) < len(group):
-            raise InvalidOption("two tasks of the group have the same id")
+        _link_group(tasks, final_task=last)
         await require_features(self._calls, group, request=None, timeout=timeout)
 
         async def send(request: pb.TaskSubmitRequest) -> pb.TaskSubmitResponse:
@@ -90,6 +79,26 @@ class SubmittingCalls(TaskCallsBase):
                 return await self._write(lambda e: e.tasks.Submit, request, timeout)
 
         return await submit_in_parts(send, group, part_tasks)
+
+
+def _link_group(members: Sequence[Task], final_task: Task) -> None:
+    """Give each task an id, and make the final task wait for the members. Raises `InvalidOption`."""
+    group = [final_task, *members]
+    if any(task.unique_key for task in group):
+        raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
+
+    for task in group:
+        if not task.id:
+            task.id = new_id()
+    for task in members:
+        task.then = final_task.id
+    final_task.waits_for = len(members)
+    if not members:
+        final_task.allow_failures = False  # the final task of an empty group is an ordinary task
+
+    distinct_ids = {task.id for task in group}
+    if len(distinct_ids) < len(group):
+        raise InvalidOption("two tasks of the group have the same id")
 
 
 def _duplicate_ids(tasks: Sequence[Task], response: pb.TaskSubmitResponse) -> tuple[str, ...]:

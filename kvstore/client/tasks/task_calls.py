@@ -10,10 +10,7 @@ from kvstore.client.logs import warn
 from kvstore.client.tasks.administration import AdministrationCalls
 from kvstore.client.tasks.completions import CompletionBatcher
 from kvstore.client.tasks.deleting import DeletingCalls
-from kvstore.client.tasks.records import (
-    JournalEntry,
-    state_name,
-)
+from kvstore.client.tasks.records import JournalEntry, state_name
 from kvstore.client.tasks.reporting import ReportingCalls
 from kvstore.client.tasks.submitting import SubmittingCalls
 from kvstore.client.tasks.work import WorkStream

@@ -69,7 +69,7 @@ class AckBatcher:
                 await self._send_batch()
         except ClientError as error:  # a permanent error, which the consumer's next call raises
             self._pending.clear()
-            self._inbox.set_background_error(error)
+            self._inbox.receiver.set_background_error(error)
         finally:
             self._sender = None
 
@@ -88,5 +88,5 @@ class AckBatcher:
 
         del self._pending[: len(batch)]
         for token in tokens:
-            self._inbox.forget(token)
+            self._inbox.receiver.forget(token)
             self._recent.tokens.append(token)

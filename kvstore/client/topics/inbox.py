@@ -4,7 +4,8 @@ A `Receiver` prefetches the messages into a buffer. A message's attempt starts o
 from the buffer. So prefetched messages cannot time out, and a failure is attributed only to the message being handled.
 
 Each message is a task in the group's queue, and a fencing token identifies its attempt. A *gap* stands for messages
-that were pruned before the group read them.
+that were pruned before the group read them. If a timeout or the count of attempts depends on when an attempt starts,
+the cluster must confirm that start (`must_confirm`) before the program gets the message.
 """
 
 import asyncio
@@ -41,41 +42,29 @@ class Inbox:
     def __init__(
         self, client: KeysAndLeases, tasks: TaskCalls, queue: str, prefetch: int, ttl: int, on_gap: OnGap | None
     ) -> None:
-        self._receiver = Receiver(client, tasks, queue, prefetch, ttl, on_gap)
+        self.receiver = Receiver(client, tasks, queue, prefetch, ttl, on_gap)
         self._was_ever_opened = False
         self._is_closed = False
         self.is_start_stored = False  # whether the cluster has recorded the start of the last delivered message
 
-        self.fail = self._receiver.fail
-        self.forget = self._receiver.forget
-        self.set_background_error = self._receiver.set_background_error
-
-    @property
-    def _session(self) -> SubscriptionSession:
-        return self._receiver.session
-
-    @property
-    def _has_connected(self) -> bool:
-        return self._receiver.has_connected
-
     async def open(self, timeout: float) -> None:
         """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
-        await self._receiver.open_session(timeout)
+        await self.receiver.open_session(timeout)
         self._was_ever_opened = True
         self._is_closed = False
 
     async def close(self, failure: str) -> None:
         """Return all messages to the group. If `failure` is set, the message being handled fails with that error."""
         self._is_closed = True
-        self._receiver.wakeup.set()
-        await self._receiver.close(failure)
+        self.receiver.wakeup.set()
+        await self.receiver.close(failure)
 
     # The consumer's loop
 
     def poll(self) -> Message | None:
         """Return the next message if it can start without waiting. A blocking consumer calls this from its thread."""
-        receiver = self._receiver
-        receiver.handling_token = None
+        receiver = self.receiver
+        receiver.handling_token = None  # the handler has returned from the previous message
         while True:
             needs_event_loop = receiver.is_handler_stuck or receiver.background_error or receiver.session.needs_pause
             if needs_event_loop:
@@ -101,26 +90,26 @@ class Inbox:
 
         If the consumer raises while handling a message, the message counts as failed. This does not apply to a gap.
         """
-        self._receiver.handling_token = None
+        self.receiver.handling_token = None
         if not self._was_ever_opened:
             raise RuntimeError("the consumer has not been entered; use it in a `with` block")
 
         while not self._is_closed:
-            if self._receiver.session.needs_pause:  # the event loop has been blocked, or the lease may have expired
-                await self._session.pause()
+            if self.receiver.session.needs_pause:  # the event loop has been blocked, or the lease may have expired
+                await self.receiver.session.pause()
                 continue
             self.raise_if_client_closed()
             self.raise_background_error()
-            self._receiver.ensure_running()
-            if self._receiver.is_handler_stuck:
-                self._receiver.accept_messages_again()
+            self.receiver.ensure_running()
+            if self.receiver.is_handler_stuck:
+                self.receiver.accept_messages_again()
 
             entry = None
             with suppress(IndexError):  # other threads or tasks may share the consumer
-                entry = self._receiver.buffer.popleft()
+                entry = self.receiver.buffer.popleft()
             if entry is None:
-                self._receiver.wakeup.clear()
-                await self._receiver.wakeup.wait()
+                self.receiver.wakeup.clear()
+                await self.receiver.wakeup.wait()
                 continue
 
             delivery = await self._start(entry)
@@ -139,58 +128,68 @@ class Inbox:
             delivery = _decode(entry)
 
         if isinstance(delivery, _Malformed):
-            await asyncio.shield(self.fail(attempt.task.id, attempt.token, delivery.reason, is_final=True))
+            await asyncio.shield(self.receiver.fail(attempt.task.id, attempt.token, delivery.reason, is_final=True))
             return None
-        if self._receiver.stream is None or not self.is_assigned(attempt.token):
+        if self.receiver.stream is None or not self.is_assigned(attempt.token):
             return None
 
         try:
-            is_started = await self._receiver.stream.start(attempt)
+            is_started = await self.receiver.stream.start(attempt)
         except asyncio.CancelledError:
-            self._receiver.buffer.appendleft(entry)
-            self._receiver.wakeup.set()
+            self.receiver.buffer.appendleft(entry)
+            self.receiver.wakeup.set()
             raise
         if not is_started or not self.is_assigned(attempt.token):
             return None
 
-        self._receiver.session.run_timeout = attempt.task.run_timeout_ms / 1000
+        self.receiver.session.run_timeout = attempt.task.run_timeout_ms / 1000
         if isinstance(delivery, Message):
-            self._receiver.handling_token = delivery.token
+            self.receiver.handling_token = delivery.token
             self.is_start_stored = must_confirm(attempt)
         return delivery
 
     def raise_background_error(self) -> None:
         """Raise the error that has occurred in the background, if there is one."""
-        error = self._receiver.background_error
-        self._receiver.background_error = None
+        error = self.receiver.background_error
+        self.receiver.background_error = None
         if error is not None:
-            self._receiver.handling_token = None  # the message being handled is not to blame
+            self.receiver.handling_token = None  # the message being handled is not to blame
             raise error
 
     def raise_if_client_closed(self) -> None:
         """Raise `SessionExpired` if the client was closed."""
-        self._receiver.session.raise_if_client_closed()
+        self.receiver.session.raise_if_client_closed()
 
     # Acknowledging
 
     def is_assigned(self, token: int) -> bool:
-        return token in self._receiver.assigned
+        return token in self.receiver.assigned
 
     def mark_handled(self, token: int) -> None:
         """Record that a message's handler has succeeded, so that a later exception is not blamed on the message."""
-        if self._receiver.handling_token == token:
-            self._receiver.handling_token = None
+        if self.receiver.handling_token == token:
+            self.receiver.handling_token = None
 
     async def await_acknowledgement(self, tokens: list[int], call: Awaitable[T]) -> T:
         """Await `call`, an acknowledgement. If it is slow, ask the cluster to suspend these messages' run timeouts."""
-        if self._receiver.stream is None or not self._receiver.session.run_timeout:
+        if self.receiver.stream is None or not self.receiver.session.run_timeout:
             return await call
-        suspend_timeouts = partial(self._receiver.stream.beat, progress={}, stalled=tokens)
+        suspend_timeouts = partial(self.receiver.stream.beat, progress={}, stalled=tokens)
         timer = asyncio.get_running_loop().call_later(SLOW_ACK_SECONDS, suspend_timeouts)
         try:
             return await call
         finally:
             timer.cancel()
+
+    # For tests
+
+    @property
+    def _session(self) -> SubscriptionSession:
+        return self.receiver.session
+
+    @property
+    def _has_connected(self) -> bool:
+        return self.receiver.has_connected
 
 
 def _decode(attempt: TaskAttempt) -> Message | _Malformed:

@@ -25,7 +25,7 @@ from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import retry_rate_limited
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 
-log = Logger(__name__)
+log = Logger("kvstore.client.topics.inbox")
 
 RETRY_SECONDS: Final = 0.2
 

@@ -1,4 +1,4 @@
-"""Inspects type annotations. A `hint` is an annotation such as `list[int]`, and its `kind` is the bare `list`."""
+"""Inspects type annotations. A `hint` is an annotation such as `list[int]`, and its `origin` is the bare `list`."""
 
 import dataclasses
 import sys
@@ -64,17 +64,17 @@ def origin_of(hint: Any) -> Any:
     return get_origin(hint) or hint
 
 
-def is_record(kind: type) -> bool:
-    return dataclasses.is_dataclass(kind) or is_model(kind)
+def is_record(origin: type) -> bool:
+    return dataclasses.is_dataclass(origin) or is_model(origin)
 
 
 @lru_cache(maxsize=1024)
 def field_hints(hint: Any) -> dict[str, Any]:
     """Return the annotations of a class and its bases, with the parameters of a generic class filled in."""
-    kind = origin_of(hint)
-    type_arguments = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
+    origin = origin_of(hint)
+    type_arguments = dict(zip(getattr(origin, "__parameters__", ()), get_args(hint), strict=False))
     fields = {}
-    for base in reversed(kind.__mro__):
+    for base in reversed(origin.__mro__):
         module = sys.modules.get(base.__module__)
         namespace = {**getattr(module, "__dict__", {}), base.__name__: base}  # a class may refer to itself
         for name, annotation in getattr(base, "__annotations__", {}).items():

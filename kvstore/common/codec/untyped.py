@@ -82,7 +82,7 @@ def decode_untagged(data: Any, hint: Any) -> Any:
 
 def _records_in_union(hint: Any) -> list[Any]:
     """Return the dataclasses and pydantic models in a union. The list is empty for any other annotation."""
-    union, kind = unwrap(hint)
-    if kind not in UNIONS:
+    union, origin = unwrap(hint)
+    if origin not in UNIONS:
         return []
     return [member for member in union_members(union) if is_record(origin_of(member))]

@@ -121,19 +121,21 @@ class SilenceTimer:
         # Case 2: the silence has reached its limit.
         scaled_silence = stream.silent_seconds / self._limit_factor
         is_late = not stream.has_slow_heartbeats and scaled_silence > LATE_SECONDS
-        has_other_member = False
-        if is_late:  # probes cost requests, so the search for another member does not begin earlier
-            has_other_member = self._pool.probe_for_alternative()
-        limit = SILENT_SECONDS if has_other_member else MISSED_HEARTBEATS * HEARTBEAT_SECONDS
-        if scaled_silence >= limit:
+        if scaled_silence >= self._allowed_silence(is_late):
             self._limit_factor *= 2
             return True
 
         # Case 3: the member hangs.
-        is_hung = stream.hang_probe.poll(is_late)
-        if is_hung:
+        if stream.hang_probe.poll(is_late):
             self._limit_factor *= 2
-        return is_hung
+            return True
+        return False
+
+    def _allowed_silence(self, is_late: bool) -> float:
+        """Return the limit in seconds. Probes cost requests, so only a late stream searches for another member."""
+        if is_late and self._pool.probe_for_alternative():
+            return SILENT_SECONDS
+        return MISSED_HEARTBEATS * HEARTBEAT_SECONDS
 
     def _probe_balancer(self) -> bool:
         """Probe the members behind a load balancer, and return whether earlier probes have found one that hangs."""

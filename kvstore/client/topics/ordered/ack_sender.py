@@ -7,12 +7,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import final
 
-from kvstore.client.errors import (
-    ClientError,
-    NoSpace,
-    Overloaded,
-    Unavailable,
-)
+from kvstore.client.calls.retry_rules import is_temporary
+from kvstore.client.errors import ClientError
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS
 from kvstore.client.topics.ordered.stored_offset import NO_OFFSET
 from kvstore.common.offsets import Offset
@@ -60,8 +56,7 @@ class AckSender:
             try:
                 await self._commit(offset)
             except ClientError as error:
-                is_temporary = isinstance(error, Unavailable | Overloaded) and not isinstance(error, NoSpace)
-                if not is_temporary:
+                if not is_temporary(error):
                     self._on_error(error)
                     return
                 if self._unsent_offset is None:  # a newer acknowledgement would cover this one

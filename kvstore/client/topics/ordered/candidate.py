@@ -10,8 +10,9 @@ from typing import final
 from kvstore.client.errors import NotFound, SessionExpired, Unavailable
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.ordered.committer import RETRY_SECONDS
 from kvstore.client.topics.ordered.registration import Registration
-from kvstore.client.topics.ordered.turn import RETRY_SECONDS, Turn
+from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.topics.session import SubscriptionSession
 
 

@@ -12,11 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, final
 
 from kvstore.client import txn
-from kvstore.client.errors import (
-    ClientError,
-    RateLimited,
-    Unavailable,
-)
+from kvstore.client.errors import ClientError, RateLimited, Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import Submitted, TaskCalls
@@ -76,7 +72,7 @@ class Committer:
     ) -> bool:
         failures = 0
         while self._stored.offset < offset:
-            self._stored.last_sent = offset
+            self._stored.last_sent = offset  # if the response is lost, this tells our commit from a rival's
             try:
                 if not await self._try_commit(offset, operations, compares, tasks):
                     return False
@@ -116,13 +112,15 @@ class Committer:
 
         submitted = await self._tasks.submit(tasks, txn.txn(when, then))
         succeeded = submitted.txn is not None and submitted.txn.succeeded
-        if succeeded or not submitted.duplicates:
-            _warn_of_duplicates(tasks, submitted)
-        else:
+        if submitted.duplicates and not succeeded:
+            # Some of the tasks exist. If an earlier try of this commit has created them, the offset has moved too.
             await self._reload_offset()
             if self._stored.offset != offset_before:
-                return True  # an earlier try of this commit has created the tasks
+                return True
             succeeded = await self._commit_without_duplicates(when, then, tasks, submitted)
+        else:
+            _warn_of_duplicates(tasks, submitted)
+
         await self._record_outcome(offset, value, succeeded)
         return self._stored.offset != offset_before
 

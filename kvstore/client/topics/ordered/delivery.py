@@ -8,12 +8,11 @@ A failure *rewinds* delivery: if the program has received 5, 6 and 7, and 5 fail
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, final
 
 from kvstore.client.calls import Calls
-from kvstore.client.errors import MessagesPruned, PreconditionFailed
+from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed
 from kvstore.client.topics.ordered.attempts import Attempts, Failure
 from kvstore.client.topics.ordered.failed_commits import FailedCommits
 from kvstore.client.topics.ordered.position import Position, offset_before, offset_of
@@ -42,7 +41,6 @@ class Delivery:
         redelivery: Redelivery,
         *,
         lock_watch: asyncio.Task[None],
-        on_run_timeout: Callable[[Change], Awaitable[None]],
     ) -> None:
         """lock_watch: completes when the lock is lost."""
         self._calls = calls
@@ -51,7 +49,6 @@ class Delivery:
         self._position = position
         self._redelivery = redelivery
         self._lock_watch = lock_watch
-        self._on_run_timeout = on_run_timeout
         self._reader: ChangeReader | None = None  # opened on demand, and discarded by a rewind
 
         self.current_change: Change | None = None  # the last delivered change, until it is acknowledged or has failed
@@ -106,7 +103,7 @@ class Delivery:
         The same gap is returned until `skip_gap` is called.
         """
         self.run_timer.stop()
-        if self.run_timer.handler_task is not None:
+        if self.run_timer.handler_task is not None:  # the last change has timed out, and that is being recorded
             await asyncio.wait([self.run_timer.handler_task])
 
         self.current_change = None
@@ -131,7 +128,7 @@ class Delivery:
         elif self._redelivery.next_attempt is not None:
             self.current_change = await self._redelivery.start_next()
         elif self._reader.pending:
-            await self._deliver_or_dead_letter(self._reader)
+            await self._deliver_or_dead_letter(self._reader)  # a delivery sets `current_change`
         elif self._reader.gap is not None:
             return self._reader.gap
         else:
@@ -179,7 +176,7 @@ class Delivery:
         if reader is self._reader and self._is_next(change):  # `restart` may have rewound meanwhile
             self._deliver(reader.pending.popleft())
             if self.run_timer.is_enabled:
-                self.run_timer.start(change, on_expiry=self._on_run_timeout)
+                self.run_timer.start(change, on_expiry=self._fail_overdue_change)
 
     def _is_next(self, change: Change) -> bool:
         """Return whether this very object is the next change to be delivered."""
@@ -187,6 +184,10 @@ class Delivery:
             return False
         pending = self._reader.pending
         return bool(pending) and pending[0] is change
+
+    def may_commit(self, change: Change) -> bool:
+        """Return False if the lock is lost, or if a rewind or a dead letter has taken the change from the program."""
+        return not self._turn.is_over and not self._position.is_withdrawn(change)
 
     def finish_handling(self, change: Change) -> None:
         if change is self.current_change:
@@ -196,8 +197,12 @@ class Delivery:
     # Failing and rewinding
 
     async def fail(self, change: Change, error: str, *, is_final: bool, delay: float | None) -> None:
-        """Rewind to an uncommitted change, and count its failed attempt."""
+        """Rewind to a change and count its failed attempt, unless its outcome is already settled."""
         offset = offset_of(change)
+        is_acknowledged = offset <= max(self._turn.committed_offset, self._turn.acks.newest_offset)
+        if is_acknowledged or not self.may_commit(change):
+            return
+
         if offset == self._position.delivered:
             self._rewind_one(change)
         else:
@@ -208,6 +213,18 @@ class Delivery:
             assert self._reader is not None
             # Store the dead letter now instead of at the next delivery, because the program may be about to exit.
             await self._deliver_or_dead_letter(self._reader)
+
+    async def _fail_overdue_change(self, change: Change) -> None:
+        """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
+        reason = f"the attempt took longer than {self.run_timer.seconds:g} s"
+        try:
+            await self._turn.acks.flush()
+            self.finish_handling(change)
+            await self.fail(change, reason, is_final=False, delay=None)
+            await self.attempts.close()
+            await self._turn.release_lock()
+        except ClientError as error:
+            self._turn.end(error)
 
     def _rewind_one(self, last: Change) -> None:
         """Put the last delivered change back, so that it is delivered again."""

@@ -6,9 +6,7 @@ An offset is a revision and a position in that revision: (120, 0) is the first c
 from typing import Final, final
 
 from kvstore.client import txn
-from kvstore.client.errors import (
-    PreconditionFailed,
-)
+from kvstore.client.errors import PreconditionFailed
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.pb.rpc_pb2 import Compare
 

@@ -35,7 +35,10 @@ UNREGISTERED: Final = (
 
 @final
 class Subscriber:
-    """A subscriber during one `Turn`, which is the time for which it holds the subscription's lock."""
+    """A subscriber during one `Turn`, which is the time for which it holds the subscription's lock.
+
+    The program's loop takes each change from `delivery`, and reports its outcome here.
+    """
 
     def __init__(
         self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first_turn: bool
@@ -57,30 +60,16 @@ class Subscriber:
         if self._is_registered:
             self._background.append(asyncio.create_task(self._redelivery.watch()))
 
-        self._delivery = Delivery(
-            calls,
-            turn,
-            request,
-            self._position,
-            self._redelivery,
-            lock_watch=lock_watch,
-            on_run_timeout=self._fail_overdue_change,
-        )
-        turn.session.run_timeout = self._delivery.run_timer.seconds
+        self.delivery = Delivery(calls, turn, request, self._position, self._redelivery, lock_watch=lock_watch)
+        turn.session.run_timeout = self.delivery.run_timer.seconds
         turn.is_paused = self._subscription.queue.paused
 
-        # The calls with which the program's loop receives changes
-        self.restart = self._delivery.restart
-        self.next = self._delivery.next
-        self.next_ready = self._delivery.next_ready
-        self.skip_gap = self._delivery.skip_gap
-
     async def open(self) -> None:
-        await self._delivery.attempts.open()
+        await self.delivery.attempts.open()
 
     async def close(self, error: str = "") -> None:
         """Commit the acknowledgements and release the lock. If `error` is set, the change being handled fails."""
-        self._delivery.run_timer.stop()
+        self.delivery.run_timer.stop()
         try:
             # Ignore a failed commit: the next subscriber receives the uncommitted changes again.
             with suppress(TimeoutError, ClientError):
@@ -91,22 +80,18 @@ class Subscriber:
             for task in self._background:
                 task.cancel()
             await asyncio.wait(self._background)
-            await self._delivery.close()
+            await self.delivery.close()
 
     async def _hand_over(self, error: str) -> None:
         """Store what the next subscriber must know, and release the lock."""
-        if self._delivery.run_timer.handler_task is not None:  # a run timeout is being handled
-            await self._delivery.run_timer.handler_task
+        if self.delivery.run_timer.handler_task is not None:  # a run timeout is being handled
+            await self.delivery.run_timer.handler_task
         await self.turn.acks.flush()
-        if error and self._delivery.current_change is not None:
-            await self.failed(self._delivery.current_change, error, is_final=False)
+        if error and self.delivery.current_change is not None:
+            await self.failed(self.delivery.current_change, error, is_final=False)
         await self._redelivery.release()
-        await self._delivery.attempts.close()
+        await self.delivery.attempts.close()
         await self.turn.release_lock()
-
-    @property
-    def is_caught_up(self) -> bool:
-        return self._delivery.is_caught_up
 
     # Acknowledging and failing
 
@@ -118,7 +103,7 @@ class Subscriber:
         change = item.change if isinstance(item, Message) else item
         if not isinstance(change, Change):
             raise InvalidOption(f"expected a change that the subscription has delivered, not {item!r:.200}")
-        if change is self._delivery.current_change or self._position.may_have_delivered(change):
+        if change is self.delivery.current_change or self._position.may_have_delivered(change):
             return change
 
         key = change.event.kv.key
@@ -132,16 +117,13 @@ class Subscriber:
         """Return whether the change is uncommitted, and this subscriber may still commit it."""
         if self._is_redelivered(change):
             return self._redelivery.is_attempt_open
-        return self._may_commit(change) and offset_of(change) > self.turn.committed_offset
+        return self.delivery.may_commit(change) and offset_of(change) > self.turn.committed_offset
 
     def is_acknowledged(self, change: Change) -> bool:
         """Return whether the change has been acknowledged in this turn, even if that is not yet committed."""
-        if self._is_redelivered(change) or not self._may_commit(change):
+        if self._is_redelivered(change) or not self.delivery.may_commit(change):
             return False
         return offset_of(change) <= max(self.turn.committed_offset, self.turn.acks.newest_offset)
-
-    def _may_commit(self, change: Change) -> bool:
-        return not self.turn.is_over and not self._position.is_withdrawn(change)
 
     def _is_redelivered(self, change: Change) -> bool:
         return change is self._redelivery.change
@@ -150,62 +132,54 @@ class Subscriber:
         self, change: Change, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         """Commit the change together with the program's writes, and return whether that has succeeded."""
-        if change is self._delivery.current_change:
-            self._delivery.run_timer.stop()
+        if change is self.delivery.current_change:
+            self.delivery.run_timer.stop()
 
         if self._is_redelivered(change):
             is_done = await self._redelivery.acknowledge(operations, compares, tasks)
-        elif self._position.is_withdrawn(change):
+        elif self._position.is_withdrawn(change):  # it is due to be delivered again, or was dead-lettered
             return False
         else:
-            is_done = await self.turn.advance(offset_of(change), operations, compares, tasks)
+            offset = offset_of(change)
+            is_done = await self.turn.advance(offset, operations, compares, tasks)
             if is_done:
-                self._delivery.failed_commits.note_commit(offset_of(change))
-            elif self.awaits_commit(change):
-                self._delivery.failed_commits.offsets.add(offset_of(change))
+                self.delivery.failed_commits.note_commit(offset)
+            elif self.awaits_commit(change):  # a comparison has failed, so warn if a later commit skips the change
+                self.delivery.failed_commits.offsets.add(offset)
 
         if is_done:
-            self._delivery.finish_handling(change)
+            self.delivery.finish_handling(change)
         return is_done
 
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
-        if change is not self._delivery.current_change or change is self._redelivery.change:
+        if change is not self.delivery.current_change or change is self._redelivery.change:
             return False
-        needs_bookkeeping = self._delivery.run_timer.sleeping_task or self._delivery.failed_commits.offsets
-        if needs_bookkeeping or self.turn.is_over:
+        if self.delivery.run_timer.sleeping_task is not None:
+            return False  # `ack` must stop the timer
+        if self.delivery.failed_commits.offsets:
+            return False  # `ack` must warn if it skips one of these changes
+        if self.turn.is_over:
             return False
-        self._delivery.current_change = None
+
+        self.delivery.current_change = None
         self.turn.acks.add(self._position.delivered)
         return True
 
     async def ack(self, change: Change) -> None:
-        self._delivery.finish_handling(change)
+        self.delivery.finish_handling(change)
         if self._is_redelivered(change):
             await self._redelivery.acknowledge(operations=(), compares=(), tasks=())
-        elif self._may_commit(change):
+        elif self.delivery.may_commit(change):
             self.turn.acks.add(offset_of(change))
-            self._delivery.failed_commits.note_commit(offset_of(change))
+            self.delivery.failed_commits.note_commit(offset_of(change))
 
     async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
         """Count a failed attempt, and deliver again from this change on. After its last attempt, dead-letter it."""
         if is_final and not self._is_registered:
             raise Unimplemented(UNREGISTERED)
-        self._delivery.finish_handling(change)
+        self.delivery.finish_handling(change)
         if self._is_redelivered(change):
             await self._redelivery.fail(error, is_final=is_final, delay=delay)
-            return
-
-        if self.awaits_commit(change) and offset_of(change) > self.turn.acks.newest_offset:
-            await self._delivery.fail(change, error, is_final=is_final, delay=delay)
-
-    async def _fail_overdue_change(self, change: Change) -> None:
-        """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
-        try:
-            await self.turn.acks.flush()
-            seconds = self._delivery.run_timer.seconds
-            await self.failed(change, f"the attempt took longer than {seconds:g} s", is_final=False)
-            await self._delivery.attempts.close()
-            await self.turn.release_lock()
-        except ClientError as error:
-            self.turn.end(error)
+        else:
+            await self.delivery.fail(change, error, is_final=is_final, delay=delay)

@@ -32,13 +32,11 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import count_failure
 from kvstore.client.topics.ordered.ack_sender import AckSender
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS, Committer
-from kvstore.client.topics.ordered.stored_offset import NO_OFFSET, StoredOffset
+from kvstore.client.topics.ordered.stored_offset import StoredOffset
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.offsets import Offset
 from kvstore.errors import QUOTA_EXCEEDED
 from kvstore.pb.rpc_pb2 import Compare
-
-__all__ = ["NO_OFFSET", "RETRY_SECONDS", "Turn"]
 
 T = TypeVar("T")
 
@@ -100,7 +98,9 @@ class Turn:
         try:
             while True:
                 revision = await self._confirm_lock_or_end()
-                if revision is None or await self._is_rewound():
+                if revision is None:  # the lock is lost
+                    return None
+                if await self._has_offset_moved_back():
                     return None
                 # This also returns after a restore with --mark-compacted, so even an idle subscriber notices one.
                 await self._wait_for_lock_deletion(revision)
@@ -134,19 +134,10 @@ class Turn:
     async def prepare_next_turn(self) -> None:
         """Prepare to wait for the lock again. Raises SessionExpired if another subscriber has taken over."""
         if self._has_lease_expired:
-            await self._reconcile_after_expiry()
+            await self._raise_if_taken_over()
         self._has_next_turn = True
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Retry a call through outages and rate limits. Unlike `Session.retry`, keep retrying if the lease is lost."""
-        failures = 0
-        while True:
-            self.session.raise_if_client_closed()
-            try:
-                return await call()
-            except (Unavailable, RateLimited) as error:
-                failures = count_failure(failures, self._name, error)
-            await asyncio.sleep(RETRY_SECONDS)
+    # Finding out whether the lock is lost
 
     async def _confirm_lock_or_end(self) -> int | None:
         """Check that this subscriber holds the lock, and return the revision of that check.
@@ -159,7 +150,7 @@ class Turn:
             return result.header.revision
         if await self.is_lease_lost():
             self._has_lease_expired = True
-            await self._reconcile_after_expiry()
+            await self._raise_if_taken_over()
         self.end()
         return None
 
@@ -169,7 +160,7 @@ class Turn:
         lease = await self._retry(partial(self._client.lease_time_to_live, self.session.lease))
         return lease.ttl < 0  # the TTL of a lease that does not exist is -1
 
-    async def _reconcile_after_expiry(self) -> None:
+    async def _raise_if_taken_over(self) -> None:
         """Raise SessionExpired if another subscriber holds the lock, or has moved the offset.
 
         If this subscriber's own unconfirmed commit has moved the offset, adopt that offset.
@@ -198,19 +189,20 @@ class Turn:
         """Reload the offset from the cluster. Do not adopt it if the lock is lost, since it may be a successor's."""
         value = await self._read_offset_key()
         offset = self._stored.decode(value)
-        if await self._confirm_lock_or_end() is None:
+        holds_lock = await self._confirm_lock_or_end() is not None
+        if not holds_lock:
             return
         if offset < self.committed_offset:
             self.end()  # the offset was moved back, so committing the next change would skip those in between
         else:
             self._stored.update(offset, value)
 
-    async def _is_rewound(self) -> bool:
+    async def _has_offset_moved_back(self) -> bool:
         committed = self.committed_offset  # copied first, since another commit may advance it during the read
         offset = self._stored.decode(await self._read_offset_key())
         return offset < committed
 
-    # Writing
+    # Sending requests
 
     def _compare_lock_held(self) -> Compare:
         """Return the comparison that lets a transaction succeed only while this subscriber holds the lock."""
@@ -221,3 +213,14 @@ class Turn:
         result = await self._retry(partial(self._client.txn, [self._compare_lock_held()], [operation]))
         if not result.succeeded:
             await self._confirm_lock_or_end()
+
+    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Retry a call through outages and rate limits. Unlike `Session.retry`, keep retrying if the lease is lost."""
+        failures = 0
+        while True:
+            self.session.raise_if_client_closed()
+            try:
+                return await call()
+            except (Unavailable, RateLimited) as error:
+                failures = count_failure(failures, self._name, error)
+            await asyncio.sleep(RETRY_SECONDS)
