@@ -16,8 +16,8 @@ from functools import cache, partial
 from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import AuthTable, Identity
-from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes, qualified
+from kvstore.common.reserved import QUALIFIED_ID, QUEUE_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.task_rules import message_prefixes, qualified, qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import (
@@ -41,8 +41,9 @@ from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks.admission.permissions import refuse_reading_queue
 from kvstore.state.tasks.commands.indexing import has_index
 from kvstore.state.tasks.ledger import index
-from kvstore.state.tasks.reads import list_tasks, qualifiers, queue_of, read_options, read_status
+from kvstore.state.tasks.reads import list_tasks, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.aliases import read_aliases
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
@@ -147,7 +148,7 @@ class Lists:
     async def _find_candidates(self, request: TaskListRequest, who: Identity) -> _Candidates:
         """Narrow down the tasks that can match the request, as far as that is cheap."""
         if request.prefix:
-            return _Candidates(prefixes=await self._stored_prefixes(request))
+            return await self._prefix_candidates(request, who)
         if is_subscription(request.queue):
             return _Candidates(prefixes=_message_prefixes([request.queue]))
 
@@ -167,20 +168,37 @@ class Lists:
         # The index lacks the messages of subscriptions, but their ids have known prefixes.
         return _Candidates(ids, _message_prefixes(filter(may_read, ledger.queues)))
 
-    async def _stored_prefixes(self, request: TaskListRequest) -> list[str]:
-        """Return the request's prefix and its qualified forms, in order."""
+    async def _prefix_candidates(self, request: TaskListRequest, who: Identity) -> _Candidates:
+        """Return the candidates whose plain or qualified id can match the request's prefix."""
+        prefix = request.prefix
         if request.queue:
-            return sorted([request.prefix, qualified(request.queue, request.prefix)])
+            return _Candidates(prefixes=sorted([prefix, qualified(request.queue, prefix)]))
 
-        prefixes = [request.prefix]
+        ids = await self._qualified_ids(prefix, who)
+        if ids is None:
+            return _Candidates(prefixes=sorted([prefix, QUALIFIED_ID]))
+        return _Candidates(ids, [prefix])
+
+    async def _qualified_ids(self, prefix: str, who: Identity) -> list[str] | None:
+        """Return the user's qualified ids for a prefix, or None if the index is incomplete or has too many."""
+        if not has_index(self._server.tasks.ledger.totals, self._store.feature_level):
+            return None
+        rows = TaskRows(self._store)
+        row_prefix, _ = read_aliases(rows, prefix)
+        low = row_prefix.removesuffix(b"\0")  # without the terminator, it covers longer ids too
+        aliases = rows.scan(low, schema.after(low), SORTED_MAX + 1)
+        if len(aliases) > SORTED_MAX:
+            return None
+
+        ids = []
+        may_read = _queue_permissions(self._store.auth, who)
         budget = self._store.budget()
-        for qualifier in qualifiers(self._store):
-            prefix = qualifier + request.prefix
-            is_in_use = bool(list_tasks(self._store, "", 1, prefix, request.state))
-            if is_in_use:
-                prefixes.append(prefix)
+        for row, _value in aliases:
+            id_suffix, _separator, queue = row.removeprefix(low).decode().partition("\0")
+            if queue and may_read(queue):
+                ids.append(qualified(queue, prefix + id_suffix))
             await budget.pause_if_spent()
-        return sorted(prefixes)
+        return sorted(ids)
 
     def _read_candidates(
         self, request: TaskListRequest, candidates: _Candidates, after: str, count: int
@@ -237,6 +255,13 @@ def _no_index_error(reason: str) -> KvError:
     return KvError(Code.FAILED_PRECONDITION, f"{CANNOT_USE}lists of the newest tasks yet: {reason}")
 
 
+def _has_prefix(id_: str, prefix: str) -> bool:
+    """Compare the prefix with the id that was submitted, or with the stored id if the prefix names that form."""
+    if prefix.startswith(QUALIFIED_ID):
+        return id_.startswith(prefix)
+    return id_.startswith(qualifier_of(id_) + prefix)
+
+
 def _matches(request: TaskListRequest, status: TaskStatus, restart_payload: bytes = b"") -> bool:
     """Whether a task passes the request's filters.
 
@@ -247,6 +272,8 @@ def _matches(request: TaskListRequest, status: TaskStatus, restart_payload: byte
     if request.queue not in ("", task.queue) or request.state not in (0, status.state):
         return False
     if request.name not in ("", task.name) or request.parent not in ("", task.parent.id):
+        return False
+    if not _has_prefix(task.id, request.prefix):
         return False
     if request.only_workflows and not task.is_workflow:
         return False

@@ -139,6 +139,10 @@ def test_prefix_finds_a_task_whose_id_another_team_had_first(users: Clients, pre
         assert sorted(task.id for task in find_all(prefix=prefix, newest_first=True)) == ids[team]
         assert [task.queue for task in find_all(prefix=prefix + "2")] == [f"{team}.list2"]
         assert len(list(find_all(prefix=prefix, queue=f"{team}.list1"))) == 1
+        assert not list(find_all(prefix="kv"))
+        assert not list(find_all(prefix="kv", newest_first=True))
+        for id_ in ids[team]:
+            assert [task.id for task in find_all(prefix=id_)] == [id_]
 
     after = ""
     for id_ in ids["b"]:

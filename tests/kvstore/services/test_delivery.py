@@ -128,6 +128,20 @@ async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids
     assert pages == [["a"], ["z"]]
 
 
+async def test_prefix_list_skips_the_qualified_ids_of_other_users(users: Users, monkeypatch) -> None:
+    for name in ("bob", "joe", "ann", "eve"):  # the qualified id of eve sorts first
+        client = await users.add(name, ("readwrite", f"kvstore/tasks/{name}"))
+        submitted = await client.tasks.submit([Task(id="bill-1", queue=name)])
+
+    monkeypatch.setattr("kvstore.services.tasks.lists.LOOKED_MAX", 2)  # the plain id, and the task of eve
+    page, after = await client.tasks.find(prefix="bill-")
+    assert [task.id for task in page] == list(submitted.ids)
+    assert not after
+
+    monkeypatch.setattr("kvstore.services.tasks.lists.SORTED_MAX", 1)
+    assert [task.id async for task in client.tasks.find_all(prefix="bill-")] == list(submitted.ids)
+
+
 async def test_other_users_cannot_use_or_revoke_the_lease_of_a_worker(users: Users) -> None:
     ann, bob = [await users.add(name, ("read", "kvstore/tasks/q")) for name in ("ann", "bob")]
     async with ann.session(60) as session:
