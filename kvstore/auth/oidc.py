@@ -20,8 +20,9 @@ TOKEN_BYTES_MAX: Final = 16 << 10
 REFUSED_MAX: Final = 512
 KEYS_MAX: Final = 100
 RSA_BITS_MIN: Final = 2048
-UNKNOWN_KEY: Final = token_refused("its signing key is not among the issuer's keys")
-OTHER_ISSUER: Final = token_refused("its issuer is not that of --oidc-issuer-url")
+# An issuer may reuse a key's ID, so a wrong signature cannot be told from that of a new key.
+UNKNOWN_KEY: Final = token_refused("its signature is invalid, or its signing key is not among the issuer's keys")
+OTHER_ISSUER: Final = token_refused("its issuer is not that of --oidc-issuer-url or --oidc-second-issuer-url")
 _JWS: Final = jwt.PyJWS()
 _PARSING_ERRORS: Final = (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError)
 
@@ -122,16 +123,13 @@ class OidcTokens:
         algorithm: Any = header.get("alg")
         if algorithm not in ALGORITHMS:
             return token_refused(f"it is not signed with one of {', '.join(ALGORITHMS)}")
-        keys = self._keys_with_id(header.get("kid"))
-        if not keys:
-            return UNKNOWN_KEY
 
-        for key in keys:
+        for key in self._keys_with_id(header.get("kid")):
             if key.algorithm in (None, algorithm):
                 with suppress(*_PARSING_ERRORS):
                     _JWS.decode(token, key.public, algorithms=[algorithm])  # raises if the signature is wrong
                     return self._read_claims(claims, key)
-        return token_refused("its signature is invalid")
+        return UNKNOWN_KEY
 
     def _keys_with_id(self, key_id: object) -> list[_Key]:
         keys = list(self._keys.values())

@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from functools import cache
 
 import structlog
 
@@ -91,10 +92,11 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
 
             await force_new_cluster(config)
 
-        needs_repair = await _open_serve_and_close(config, stopping, ready, die)
+        ready_once = cache(ready)
+        needs_repair = await _open_serve_and_close(config, stopping, ready_once, die)
         while needs_repair:
-            # Opening the member again replaces its corrupt state. Readiness is not reported a second time.
-            needs_repair = await _open_serve_and_close(config, stopping, ready=lambda: None, die=die)
+            # Opening the member again replaces its corrupt state.
+            needs_repair = await _open_serve_and_close(config, stopping, ready_once, die)
 
 
 async def _open_serve_and_close(

@@ -52,9 +52,9 @@ async def check_ports(config: ServerConfig, rpc_implementation: str) -> None:
 def auth_problem(config: ServerConfig) -> str:
     """Return the reason why the files of --auth-token or --oidc-* cannot be used, or "" if they can."""
     for oidc in config.auth.issuers:
-        for path in (oidc.ca_file, oidc.token_file):
+        for flag, path in (("ca-file", oidc.ca_file), ("discovery-token-file", oidc.token_file)):
             if path is not None and not os.access(path, os.R_OK):
-                return f"--{oidc.flag_prefix}-issuer-url: {path} cannot be read"
+                return f"--{oidc.flag_prefix}-{flag}: {path} cannot be read"
 
     try:
         jwt_tokens(config.auth.jwt)

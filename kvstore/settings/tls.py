@@ -131,10 +131,9 @@ class TlsFlags:
 
     def _check_auto_tls(self) -> None:
         values = self._values
-        for flag in (self._ca_flag, self._auth_flag):
-            is_off = values.text(flag) in ("", "false")  # the defaults of a path and of a boolean
-            if not is_off:
-                raise values.error(self._auto_flag, f"conflicts with --{flag}: a self-signed certificate has no CA")
+        if self._has_ca or values.boolean(self._auth_flag):
+            flag = self._ca_flag if self._has_ca else self._auth_flag
+            raise values.error(self._auto_flag, f"conflicts with --{flag}: a self-signed certificate has no CA")
         if not self._secure_listeners:
             raise values.error(self._auto_flag, f"no URL of --listen-{self._side.name}-urls is https://")
 

@@ -162,3 +162,9 @@ def test_http_peer_url_with_a_certificate_uses_tls_and_gets_a_note() -> None:
     config = resolve(PEER | {"listen-peer-urls": "http://0.0.0.0:2380"}, {})
     assert peer_port_tls(config) is not None
     assert any("uses TLS because of --peer-cert-file" in note for note in config.notes)
+
+
+def test_auto_tls_accepts_another_spelling_of_false() -> None:
+    urls = {"listen-client-urls": "https://127.0.0.1:1", "advertise-client-urls": "https://127.0.0.1:1"}
+    flags = urls | {"auto-tls": "true"}
+    assert resolve(flags | {"client-cert-auth": "0"}, {}).client_tls == resolve(flags, {}).client_tls

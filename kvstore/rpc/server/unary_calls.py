@@ -69,19 +69,19 @@ class UnaryCall(FastPathRpc):
     # Called by the session
 
     def on_data(self, data: bytes, is_last: bool) -> None:
+        session = self._session
+        if session is None:
+            return  # the call was already answered, but the client may still be sending
+
         if is_last and self._deframer is None and is_one_message(data, self._method.bytes_max):
             self._is_batched = True
             self.request = data[PREFIX_BYTES:]
             self._method.add_to_batch(self)
         else:
-            self._receive_in_parts(data, is_last)
+            self._receive_in_parts(session, data, is_last)
 
-    def _receive_in_parts(self, data: bytes, is_last: bool) -> None:
+    def _receive_in_parts(self, session: ServerSession, data: bytes, is_last: bool) -> None:
         """Receive a request that is large, compressed or split into several frames."""
-        session = self._session
-        if session is None:
-            return  # the call was already answered, but the client may still be sending
-
         deframer = self._deframer
         if deframer is None:
             deframer = self._deframer = Deframer(self._method.bytes_max, self._head.encoding)

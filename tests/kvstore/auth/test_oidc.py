@@ -20,7 +20,9 @@ from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.errors import Unauthenticated
 from kvstore.errors import TOKEN_EXPIRED, KvError
 from kvstore.kvctl.settings import resolve
+from kvstore.member.preflight import auth_problem
 from kvstore.server import issuer as issuers
+from kvstore.settings import config
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.oidc import oidc_options, second_oidc_options
 from kvstore.settings.values import RawValue, SettingsError, Values
@@ -139,6 +141,24 @@ def test_each_issuer_has_its_own_users_and_keys(tmp_path: Path) -> None:
 def test_second_issuer_that_overlaps_or_is_incomplete_is_refused(changes: dict[str, str]) -> None:
     with pytest.raises(SettingsError, match="oidc-second-"):
         two_issuers(changes)
+
+
+def test_new_key_with_a_known_id_needs_a_fetch(tmp_path: Path) -> None:
+    issuer = issuers.Issuer(OidcOptions(SIGNER.url, ("kvstore",)), tmp_path)
+    issuer.tokens.use_keys(SIGNER.key_set())
+    successor = Signer(SIGNER.url)
+    token = successor.token()
+    assert successor.key_id == SIGNER.key_id
+    assert issuer.lacks_key(token)
+
+    issuer.tokens.use_keys(successor.key_set())
+    assert issuer.verified(token, 0)
+
+
+@pytest.mark.parametrize("flag", ["oidc-ca-file", "oidc-discovery-token-file"])
+def test_unreadable_file_is_reported_with_its_flag(tmp_path: Path, flag: str) -> None:
+    flags = {"oidc-issuer-url": SIGNER.url, "oidc-audience": "kvstore", flag: str(tmp_path / "missing")}
+    assert auth_problem(config.resolve(flags, {})).startswith(f"--{flag}: ")
 
 
 def test_weak_and_encryption_keys_are_not_used() -> None:

@@ -4,11 +4,14 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import MagicMock
 
 import grpc
 import grpc.aio
 import pytest
 
+from kvstore.rpc.server.unary_calls import UnaryCall
+from tests.kvstore.rpc import raw
 from tests.kvstore.rpc.ends import Ends, Status, echo, error_of, method, soon
 from tests.support.waiting import growing_timeouts, until
 
@@ -291,3 +294,11 @@ async def test_cancelled_and_expired_calls_leak_no_asyncio_tasks(ends: Ends) -> 
     await until(lambda: witness.cancelled == 31)
     del calls, call
     await until(lambda: len(asyncio.all_tasks()) <= before)
+
+
+def test_request_that_arrives_after_its_deadline_is_not_batched() -> None:
+    unary_method = MagicMock(bytes_max=100)
+    call = UnaryCall(unary_method, session=MagicMock(), stream_id=1, head=MagicMock())
+    call.expire()
+    call.on_data(raw.message(b"late"), is_last=True)
+    unary_method.add_to_batch.assert_not_called()
