@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ e737e2bee8180e97
+# Written by `make manifests` from chart/ 0817cc76e9d15a86
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -255,7 +255,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: kvstore-bind-24c4e7
+  name: kvstore-bind-7c9c3f
   labels:
     app.kubernetes.io/name: kvstore
     app.kubernetes.io/instance: kvstore
@@ -281,12 +281,6 @@ spec:
           image: kvstore:0.4.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["true"]
-          resources:
-            limits:
-              memory: 2Gi
-            requests:
-              cpu: 100m
-              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -410,12 +404,6 @@ spec:
                           os.remove(name)
                   END
                   kvctl backup list
-              resources:
-                limits:
-                  memory: 2Gi
-                requests:
-                  cpu: 100m
-                  memory: 256Mi
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true

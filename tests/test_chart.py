@@ -412,3 +412,26 @@ def test_restore_has_the_resources_and_extra_volumes_of_a_member(tmp_path: Path)
     assert mount in member["volumeMounts"]
     assert mount in restore["volumeMounts"]
     assert restore["resources"] == member["resources"]
+
+
+@pytest.mark.slow
+def test_jobs_have_no_resources_by_default(tmp_path: Path) -> None:
+    _, *jobs = pod_specs(tmp_path, {"replicas": 3})
+    assert not any(spec["containers"][0].get("resources") for spec in jobs)
+
+
+@pytest.mark.slow
+def test_metrics_port_can_be_restricted_and_still_admits_the_hook(tmp_path: Path) -> None:
+    source = {"podSelector": {"matchLabels": {"app": "prometheus"}}}
+    policy = rendered(tmp_path, "network.yaml", {}, f"--set-json=metricsFrom={json.dumps([source])}")["NetworkPolicy"]
+    hook = rendered(tmp_path, "ready.yaml", {})["Job"]["spec"]["template"]
+    [rule] = [rule for rule in policy["spec"]["ingress"] if {"port": "metrics"} in rule["ports"]]
+    assert rule["from"] == [{"podSelector": {"matchLabels": hook["metadata"]["labels"]}}, source]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["123456789012345678", '["a",123456789012345678]'])
+def test_rounded_setting_is_refused(tmp_path: Path, value: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(subprocess.CalledProcessError):
+        rendered(tmp_path, "members.yaml", {}, f"--set-json=settings.oidc-audience={value}")
+    assert "put it in quotes" in capfd.readouterr().err

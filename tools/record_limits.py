@@ -187,7 +187,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} bytes; only the hash": [passwords.BYTES_MAX],
     # Tasks in one log entry
     "one entry starts | {}": [queue_commands.STARTS_MAX],
-    "from feature level 2 on | {}": [clearing.STEP_MAX],
+    "removes after a seek | {}": [clearing.STEP_MAX],
     "in the cluster | {} | Tasks wait, but every queue may still run {}": [
         queue_commands.RUNNING_MAX,
         assignment.SHARE,

@@ -19,9 +19,7 @@ resources:
   limits: {memory: 2Gi}
 
 # The resources of each job: the backup, the job that binds the backup claim, and the two hooks.
-jobResources:
-  requests: {cpu: 100m, memory: 256Mi}
-  limits: {memory: 2Gi}
+jobResources: {} # such as {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 2Gi}}
 
 # These fields of a pod's spec apply to members and jobs.
 imagePullSecrets: [] # such as [{name: registry}]
@@ -64,3 +62,6 @@ restore: ""
 
 # Create alerts and a scrape job for the Prometheus Operator, and a dashboard for Grafana's sidecar.
 monitoring: false
+
+# Who may reach the metrics port besides this release's pods, as a NetworkPolicy's `from`. Empty admits everybody.
+metricsFrom: []

@@ -74,7 +74,9 @@ spec:
       image: {{ include "kvstore.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: ["true"]
-      resources: {{- .Values.jobResources | default dict | toYaml | nindent 8 }}
+      {{- with .Values.jobResources }}
+      resources: {{ toJson . }}
+      {{- end }}
       securityContext: {{- include "kvstore.containerSecurity" . | nindent 8 }}
       volumeMounts: [{name: backup, mountPath: /backup}]
   volumes:

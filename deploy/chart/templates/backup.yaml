@@ -71,7 +71,9 @@ spec:
                   END
                   {{- end }}
                   kvctl backup list
-              resources: {{- .Values.jobResources | default dict | toYaml | nindent 16 }}
+              {{- with .Values.jobResources }}
+              resources: {{ toJson . }}
+              {{- end }}
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}

@@ -48,7 +48,9 @@ spec:
                 sort -rn | while read -r number id; do
                   [ "$number" -lt $replicas ] || kvctl member remove "$id"
                 done
-          resources: {{- .Values.jobResources | default dict | toYaml | nindent 12 }}
+          {{- with .Values.jobResources }}
+          resources: {{ toJson . }}
+          {{- end }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
           {{- if .Values.tls.issuer }}
           volumeMounts: [{name: certificate, mountPath: /etc/kvstore}]

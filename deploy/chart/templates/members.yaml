@@ -4,6 +4,12 @@
 {{- if eq $key "name" }}
 {{- fail "settings.name cannot be set, because each member is named after its pod" }}
 {{- else if not (kindIs "invalid" $value) }}
+{{- range kindIs "slice" $value | ternary $value (list $value) }}
+{{- /* Helm reads the numbers of a values file as floats, which are exact only below 2^53. */}}
+{{- if and (kindIs "float64" .) (ge (float64 .) 9007199254740992.0) }}
+{{- fail (printf "settings.%s has a number so large that Helm rounds it; put it in quotes" $key) }}
+{{- end }}
+{{- end }}
 {{- $text := kindIs "string" $value | ternary $value (kindIs "slice" $value | ternary (join "," $value) (toJson $value)) }}
 {{- $_ := set $settings (printf "KVSTORE_%s" ($key | upper | replace "-" "_")) $text }}
 {{- end }}

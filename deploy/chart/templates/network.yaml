@@ -46,7 +46,16 @@ spec:
   podSelector:
     matchLabels: {{- include "kvstore.member" . | nindent 6 }}
   ingress:
+    {{- if .Values.metricsFrom }}
+    - ports: [{port: client}]
+    - ports: [{port: metrics}]
+      from:
+        - podSelector: # the upgrade hook reads /readyz
+            matchLabels: {{- include "kvstore.labels" . | nindent 14 }}
+        {{- toYaml .Values.metricsFrom | nindent 8 }}
+    {{- else }}
     - ports: [{port: client}, {port: metrics}]
+    {{- end }}
     - ports: [{port: peer}]
       from:
         - podSelector:

@@ -42,6 +42,8 @@ spec:
             {{- range $n := until (int .Values.replicas) }}
             - {{ $.Release.Name }}-{{ $n }}.{{ $.Release.Name }}-peers.{{ $.Release.Namespace }}.svc:2381
             {{- end }}
-          resources: {{- .Values.jobResources | default dict | toYaml | nindent 12 }}
+          {{- with .Values.jobResources }}
+          resources: {{ toJson . }}
+          {{- end }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
 {{- end }}
