@@ -117,6 +117,8 @@ class Actions:
         """Start the ready actions that `may_start` allows. Returns the requests that have left the queues."""
         taken = []
         for lane in (self.writes, self.steps):
+            if not lane.ready:
+                continue
             for request in lane.take(may_start):
                 taken.append(request)
                 if request.action is not None and not request.done():

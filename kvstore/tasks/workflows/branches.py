@@ -25,8 +25,8 @@ _SERIAL_BITS: Final = 12  # leaves room for 4096 branches between the first seri
 class Branch(asyncio.Task[Any]):
     """A task of a run's loop.
 
-    Its `id` follows from its parent's, from its coroutine's name, and from those arguments that are text or integers.
-    Only siblings that agree in all of these are told apart by their order.
+    Its `id` is the same in every replay. For `create_task(book("hotel"))`, it is a hash of the parent's id, "book" and
+    "hotel". So new code may reorder its tasks: only siblings with equal names and arguments are numbered in order.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Branch(asyncio.Task[Any]):
             self.attempt_context = parent.attempt_context
             self._inherit(parent)
 
-        self.proxy = CoroutineProxy(coroutine, observer=self)
+        self.proxy = CoroutineProxy(coroutine, observer=self)  # calls the hooks below
         super().__init__(self.proxy, loop=loop, name=name, context=context or branch_context())
         branches.add(self)
 
@@ -85,7 +85,7 @@ class Branch(asyncio.Task[Any]):
 
     @property
     def is_exiting(self) -> bool:
-        """Whether the branch or an ancestor is blocked at the end of an `async with` block, other than a group's."""
+        """Whether the branch or an ancestor is blocked in an `__aexit__` method. That of `TaskGroup` is ignored."""
         names = [coroutine.__qualname__ for coroutine in self._coroutines()]
         if any(name.endswith("__aexit__") and name != "TaskGroup.__aexit__" for name in names):
             return True
@@ -100,14 +100,19 @@ class Branch(asyncio.Task[Any]):
             self.attempt_context = latest
 
     def check_await(self, awaited: Any) -> Any:
-        """Return the future to wait for. Awaiting a future of another loop is I/O, which only steps may do."""
-        loop = cast(Any, self.get_loop())
-        if not asyncio.isfuture(awaited) or awaited.get_loop() is loop:
-            return awaited
+        """Return the future for which the task must wait."""
+        if asyncio.isfuture(awaited) and awaited.get_loop() is not self.get_loop():
+            return self._await_other_loop(awaited)
+        return awaited
 
+    def _await_other_loop(self, awaited: asyncio.Future[Any]) -> Any:
+        """Fail the run, because a future of another loop stands for I/O, which only steps may do.
+
+        The end of an `async with` block is exempt, since it may close a session that a step has opened on the host.
+        """
+        loop = cast(Any, self.get_loop())
         awaited._asyncio_future_blocking = False  # as a task does when it takes a yielded future
         if self.is_exiting and awaited.get_loop() is loop.host:
-            # The end of a `with` block may close what a step has opened on the host, such as a session.
             host_wait = loop.on_host(lambda: asyncio.wait([awaited]))
             return begin_await(host_wait)
         refusal = self.branches.fail_run(io_failure("awaits a future of another loop", self.blocked_line()))
@@ -119,7 +124,8 @@ class Branch(asyncio.Task[Any]):
     def note_blocked(self, awaited: Any) -> None:
         self.awaited = awaited
         branches = self.branches
-        if type(awaited) is asyncio.Future:  # the futures that the run's loop creates are subclasses
+        is_untracked = type(awaited) is asyncio.Future  # the futures that the run's loop creates are subclasses
+        if is_untracked:
             branches.awaiting_untracked.add(self)
         elif branches.awaiting_untracked:
             branches.awaiting_untracked.discard(self)
@@ -215,5 +221,6 @@ def _identity(coroutine: Any) -> list[object]:
     if code is None:
         return []
     values = inspect.getcoroutinelocals(coroutine)
-    arguments = [values.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    arguments = [values.get(name) for name in parameters]
     return [code.co_name, *[argument for argument in arguments if type(argument) in (str, int)]]

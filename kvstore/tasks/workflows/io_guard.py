@@ -7,7 +7,9 @@
 A dry run, which only tests whether the code fits a journal, may forbid even the tolerated I/O. It then ends undecided.
 """
 
-from typing import Protocol, final
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from typing import Any, Final, NoReturn, Protocol, TypeVar, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
@@ -15,7 +17,11 @@ from kvstore.tasks.workflows.branches import Branches
 from kvstore.tasks.workflows.errors import UNDECIDED, io_failure
 from kvstore.tasks.workflows.journal import Journal
 
+LoopT = TypeVar("LoopT", bound=type)
+
 log = Logger(__name__)
+
+_IO_PREFIXES: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
 
 
 class GuardedRun(Protocol):
@@ -50,3 +56,19 @@ class IoGuard:
         self._warned_lines.add(line)
         run_id = self._run.journal.store.id
         log.warning("workflow does I/O outside a step; each replay repeats it", task=run_id, call=call, line=line)
+
+
+def refuse_io_methods(loop_class: LoopT) -> LoopT:
+    """Make the I/O methods that an event loop class inherits, such as `sock_recv`, call its `io_guard.fail_run`."""
+    inherited_names = vars(AbstractEventLoop).keys() - vars(loop_class).keys()
+    for name in inherited_names:
+        if name.startswith(_IO_PREFIXES):
+            setattr(loop_class, name, _refusing_method(name))
+    return loop_class
+
+
+def _refusing_method(name: str) -> Callable[..., NoReturn]:
+    def refuse(loop: Any, *_: object, **__: object) -> NoReturn:
+        raise loop.io_guard.fail_run(f"uses the event loop's {name}")
+
+    return refuse

@@ -11,7 +11,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import final
 
-from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Checkpoint, JournalEntry, Task, TaskJournalResponse
 from kvstore.tasks.workflows.entries import INTERIM, NOTE, Kind, is_event
@@ -77,6 +76,8 @@ class Journal:
             resumes = [resume for resume in resumes if resume.number < expiry_entries[0].number]
         return max(entry.time_ms for entry in (start_entry, *resumes))
 
+    # Reading and writing
+
     async def load(self, loaded_until: int | None = None) -> None:
         """Read the journal, and delete what the run has left behind when it continued as new.
 
@@ -90,7 +91,7 @@ class Journal:
             if entry.kind == Kind.CONTINUED:
                 self.continued = entry
                 obsolete.update(entry.numbers)
-        await self._drop([entry for entry in entries if entry.number in obsolete])
+        await self.store.drop([entry for entry in entries if entry.number in obsolete])
 
         if loaded_until is None:
             loaded_until = entries[-1].number if entries else 0
@@ -106,13 +107,7 @@ class Journal:
         self.store = store
         self.clock = _LogClock(store.clock)
         entries = await self._read(after=last.number - 1)  # includes the last known entry, for the check below
-        if self.serial != serial or not entries:
-            return False
-        # After a restore of the cluster, the same numbers may stand for other entries.
-        overlap, *new_entries = entries
-        if overlap.number != last.number or overlap.time_ms != last.time_ms:
-            return False
-        if any(entry.kind in (Kind.CONTINUED, Kind.FAILED, Kind.RESUME) for entry in new_entries):
+        if self.serial != serial or not _is_plain_continuation(entries, last):
             return False
 
         self.past.loaded_until = entries[-1].number
@@ -132,12 +127,14 @@ class Journal:
     ) -> bool:
         """Append an entry. Returns False if a condition of the transaction was false.
 
-        If an earlier request has appended another entry with this key in the meantime, that entry counts instead.
+        This is idempotent: if the operation has got another entry in the meantime, the cluster keeps that one instead.
         """
-        checkpoint = Checkpoint(entry=entry, after=self._last_number_by_key.get(entry.key, 0), is_status=is_status)
-        if entry.kind == JournalEntry.CHILD:
-            checkpoint.reads_child_id = True
+        previous_number = self._last_number_by_key.get(entry.key, 0)
+        checkpoint = Checkpoint(entry=entry, after=previous_number, is_status=is_status)
         checkpoint.received_signals = self.received_signals
+        if entry.kind == Kind.CHILD:
+            checkpoint.reads_child_id = True
+
         response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.last_number + 1:  # no other entry has come between, so nothing needs to be read
             entry.number = response.number
@@ -163,22 +160,11 @@ class Journal:
     def _note_page(self, page: TaskJournalResponse) -> None:
         self.serial = page.serial
         self.offset_ms = page.offset_ms
-        if page.seen:
+        if page.seen:  # the newest entry that the run had seen when it was suspended
             self.past.note_suspension(page.seen)
         self.clock.observe(page.now_ms)
 
-    async def _drop(self, entries: list[JournalEntry]) -> None:
-        """Delete entries from the cluster, in batches that fit into a request."""
-        numbers: list[int] = []
-        size = 0
-        for entry in entries:
-            numbers.append(entry.number)
-            size += entry.ByteSize()
-            is_full = len(numbers) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
-            if is_full or entry is entries[-1]:
-                await self.store.write(Checkpoint(drop=numbers), txn=None, tasks=())
-                numbers = []
-                size = 0
+    # Sorting the entries
 
     def _add(self, entry: JournalEntry) -> None:
         """Take an entry into this copy, unless it is known. Only an entry that still counts is delivered."""
@@ -221,3 +207,13 @@ class Journal:
         if entry.number in self.rewinds.failure_start_by_entry:
             return False  # it followed from a failure, which a resumed run does not repeat
         return self._is_replayed(entry) and self.index.is_new_record(entry)
+
+
+def _is_plain_continuation(entries: list[JournalEntry], last_known: JournalEntry) -> bool:
+    """Whether the entries begin with the last known one, and the run has not ended or restarted since."""
+    if not entries:
+        return False
+    overlap, *new_entries = entries
+    if overlap.number != last_known.number or overlap.time_ms != last_known.time_ms:
+        return False  # the cluster was restored, so the same numbers may stand for other entries
+    return not any(entry.kind in (Kind.CONTINUED, Kind.FAILED, Kind.RESUME) for entry in new_entries)

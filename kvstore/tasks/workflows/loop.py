@@ -10,11 +10,11 @@ are blocked, only an entry of the run's journal or the end of a call in `host_ca
 import asyncio
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from contextvars import Context
 from itertools import count
-from typing import Any, Final, NoReturn, Protocol, final
+from typing import Any, Final, NamedTuple, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
@@ -22,7 +22,7 @@ from kvstore.tasks.workflows.branches import Branch, Branches
 from kvstore.tasks.workflows.client_proxy import ClientProxy
 from kvstore.tasks.workflows.context import branch_context
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew
-from kvstore.tasks.workflows.io_guard import IoGuard
+from kvstore.tasks.workflows.io_guard import IoGuard, refuse_io_methods
 from kvstore.tasks.workflows.ordering import OrderedLoop
 
 log = Logger(__name__)
@@ -30,17 +30,11 @@ log = Logger(__name__)
 TURNS_MAX: Final = 1000  # after this many iterations, `run_ready` returns so that the host can run
 _END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
 _CONTROL_FLOW: Final = (Cancelled, asyncio.CancelledError, ContinueAsNew)
-_IO_PREFIXES: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
 
 
-class Owner(Protocol):
-    """What the loop needs from its run."""
-
-    def begin_timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
-        """Return a coroutine that ends when the journal shows that the time has passed."""
-
-    def wake(self) -> None:
-        """Have the host call `run_ready` soon."""
+class _HostCall(NamedTuple):
+    function: Callable[[], Awaitable[Any]]
+    result: asyncio.Future[Any]
 
 
 @final
@@ -53,15 +47,29 @@ class _Future(asyncio.Future[Any]):
         return self.serial
 
 
+@refuse_io_methods
 class RunLoop(OrderedLoop):
-    def __init__(self, owner: Owner, branches: Branches, io_guard: IoGuard) -> None:
+    """The host calls `run_ready` and `finish_host_call` in turns.
+
+    begin_timer: takes a number of seconds and whether they are a sleep, and returns a coroutine that lasts that long.
+    wake_host: makes the host call `run_ready` soon.
+    """
+
+    def __init__(
+        self,
+        branches: Branches,
+        io_guard: IoGuard,
+        begin_timer: Callable[[float, bool], Coroutine[Any, Any, None]],
+        wake_host: Callable[[], None],
+    ) -> None:
         self.host = asyncio.get_running_loop()
         self.branches = branches
-        self.host_calls: deque[tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]]] = deque()
+        self.host_calls: deque[_HostCall] = deque()
         self.seconds = 0.0  # the loop's time, which the entries of the journal advance
         self.origin_ms: int | None = None  # the cluster's time at which `seconds` was 0, once that is known
         self.io_guard = io_guard
-        self._owner = owner
+        self._begin_timer = begin_timer
+        self._wake_host = wake_host
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: dict[int, asyncio.Task[None]] = {}  # by the id of the handle
         self._serials = count(1)
@@ -75,11 +83,27 @@ class RunLoop(OrderedLoop):
         """Run callbacks until none is left, or for TURNS_MAX turns. Call this from a task of the host."""
         if not self._ready:
             return
-        with self._as_running_loop():
+        host_task = asyncio.current_task(self.host)
+        host_hooks = sys.get_asyncgen_hooks()
+        assert host_task is not None
+
+        # The branches must not mistake an exception that the host is handling for one of their own.
+        self.branches.outer_error = sys.exception()
+
+        # A thread has only one running loop, so this loop takes the place of the host for a moment.
+        asyncio._leave_task(self.host, host_task)
+        asyncio._set_running_loop(self)
+        sys.set_asyncgen_hooks(firstiter=None, finalizer=self._finalize_generator)
+        try:
             for _ in range(TURNS_MAX):
                 self._run_turn()
                 if not self._ready:
                     break
+        finally:
+            sys.set_asyncgen_hooks(*host_hooks)
+            asyncio._set_running_loop(self.host)
+            asyncio._enter_task(self.host, host_task)
+            self.branches.outer_error = None
 
     def _run_turn(self) -> None:
         """Run the ready callbacks. Those that they add wait for the next turn."""
@@ -92,39 +116,21 @@ class RunLoop(OrderedLoop):
             except (SystemExit, KeyboardInterrupt):  # the branch keeps the exception, and only this run ends
                 pass
 
-    @contextmanager
-    def _as_running_loop(self) -> Iterator[None]:
-        """Make this the thread's running loop in place of the host."""
-        host_task = asyncio.current_task(self.host)
-        host_hooks = sys.get_asyncgen_hooks()
-        assert host_task is not None
-
-        # The branches must not mistake an exception that the host is handling for one of their own.
-        self.branches.outer_error = sys.exception()
-        asyncio._leave_task(self.host, host_task)
-        asyncio._set_running_loop(self)
-        sys.set_asyncgen_hooks(firstiter=None, finalizer=self._finalize_generator)
-        try:
-            yield
-        finally:
-            sys.set_asyncgen_hooks(*host_hooks)
-            asyncio._set_running_loop(self.host)
-            asyncio._enter_task(self.host, host_task)
-            self.branches.outer_error = None
-
     def on_host(self, call: Callable[[], Awaitable[Any]]) -> "asyncio.Future[Any]":
         """Have the host await a call. Such calls are awaited in order, and no entry is delivered in between."""
         future = self.create_future()
-        self.host_calls.append((call, future))
+        self.host_calls.append(_HostCall(call, future))
         return future
 
     async def finish_host_call(self) -> None:
-        call, future = self.host_calls.popleft()
-        if not future.done():
-            try:
-                future.set_result(await call())
-            except Exception as error:
-                future.set_exception(error)
+        """Await the oldest call from `on_host`, unless its caller was cancelled."""
+        call = self.host_calls.popleft()
+        if call.result.done():
+            return
+        try:
+            call.result.set_result(await call.function())
+        except Exception as error:
+            call.result.set_exception(error)
 
     def borrow(self, make: Callable[[], object]) -> Any:
         """Return a stand-in for an object of the host, such as a client, whose coroutine methods run on the host."""
@@ -159,7 +165,7 @@ class RunLoop(OrderedLoop):
         if self._is_closed:
             raise RuntimeError("Event loop is closed")
         handle = self.call_soon(callback, *args, context=context)
-        self.host.call_soon_threadsafe(self._owner.wake)
+        self.host.call_soon_threadsafe(self._wake_host)
         return handle
 
     def call_later(
@@ -170,7 +176,8 @@ class RunLoop(OrderedLoop):
         if delay <= 0:
             self._ready.append(handle)
         else:
-            timer = self._owner.begin_timer(delay, is_sleep=callback is _END_SLEEP)
+            is_sleep = callback is _END_SLEEP
+            timer = self._begin_timer(delay, is_sleep)
             self._schedule_after(timer, handle)
         return handle
 
@@ -235,20 +242,3 @@ class RunLoop(OrderedLoop):
 
     def close(self) -> None:
         self._is_closed = True
-
-
-def _refusing(name: str) -> Callable[..., NoReturn]:
-    def refuse(loop: RunLoop, *_: object, **__: object) -> NoReturn:
-        raise loop.io_guard.fail_run(f"uses the event loop's {name}")
-
-    return refuse
-
-
-def _refuse_io_methods() -> None:
-    """Make each of asyncio's I/O methods that `RunLoop` does not define, such as `sock_recv`, fail the run."""
-    for name in vars(asyncio.AbstractEventLoop).keys() - vars(RunLoop).keys():
-        if name.startswith(_IO_PREFIXES):
-            setattr(RunLoop, name, _refusing(name))
-
-
-_refuse_io_methods()

@@ -5,18 +5,17 @@ An *operation* is one call of a step, a child, a sleep or a wait. For example, `
     operation = run.begin_operation("step", "charge", identity=...)    # finds the key of its journal entries
     entry = await run.receive(EntryRequest(operation, action))         # blocks until an entry is delivered
 
-A scheduler (scheduler.py) delivers the entry. If the journal has none, it first starts the *action*, which calls
+A scheduler (engine/scheduler.py) delivers the entry. If the journal has none, it first starts the *action*, which calls
 `charge` and writes the entry. The function and its asyncio tasks, the *branches*, have an event loop of their own.
 """
 
 import asyncio
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import copy_context
+from functools import partial
 from typing import Any, Final
 
-from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
@@ -34,6 +33,7 @@ from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
 from kvstore.tasks.workflows.spinning import SPIN_SECONDS, SpinDetector
+from kvstore.tasks.workflows.timers import begin_asyncio_timer
 
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
 CANCEL_POLLS: Final = 2  # while only steps are running, check for a cancellation every CANCEL_POLLS * POLL_SECONDS
@@ -71,10 +71,9 @@ class Run(ABC):
         self.causes = Causes()
 
         # What the scheduler works with
-        branches = self._branches_type(self.stop, journal.store.id)
-        self.loop = RunLoop(self, branches, IoGuard(self, branches))  # type: ignore[abstract]
-        self.actions = Actions(self._action_ended)
         self.changed = asyncio.Event()  # wakes the scheduler
+        self.loop = self._new_loop()
+        self.actions = Actions(self._action_ended)
         self.spin_detector = SpinDetector()
         self.is_repeatable = True  # only entries have woken the branches, so a replay sees the same order of events
 
@@ -88,10 +87,17 @@ class Run(ABC):
         self._set_up()
         self._load_records()
         journal.on_entry = self._entry_added
-        branches.on_error = self._branch_raises
+
         context = copy_context()
         context.run(active.set, self)
         self.root = self.loop.create_task(body(), context=context)  # the branch of the function itself
+
+    def _new_loop(self) -> RunLoop:
+        branches = self._branches_type(self.stop, self.journal.store.id)
+        branches.on_error = self._branch_raises
+        io_guard = IoGuard(self, branches)
+        begin_timer = partial(begin_asyncio_timer, self)
+        return RunLoop(branches, io_guard, begin_timer, wake_host=self.changed.set)  # type: ignore[abstract]
 
     @property
     def is_replaying(self) -> bool:
@@ -99,6 +105,15 @@ class Run(ABC):
         if self.is_closed or self.journal.store.is_dry:
             return True
         return self.replay.last_delivered <= self.journal.past.acted_until
+
+    @property
+    def poll_seconds(self) -> float:
+        """How long the run may stay idle before it must look for new entries."""
+        if self.loop.is_busy:
+            return SPIN_SECONDS
+        if self.deliveries.wait_count:
+            return POLL_SECONDS
+        return CANCEL_POLLS * POLL_SECONDS
 
     # For subclasses to implement or extend
 
@@ -133,9 +148,10 @@ class Run(ABC):
 
     def _must_yield_first(self, operation: Operation) -> bool:
         """Whether an operation must yield to the event loop once before it begins to wait."""
-        # Until a coroutine that was resumed with an exception yields, `is_handling_error` misses its callers' handlers.
-        # The pause also keeps a function that catches everything in a loop from blocking the event loop.
-        return operation.branch.proxy.was_thrown_into or self.is_closed
+        if self.is_closed:  # a function that catches every exception in a loop must not block the event loop
+            return True
+        # After a `throw` into a coroutine, Python hides its callers' `except` blocks until it has yielded once.
+        return operation.branch.proxy.was_thrown_into
 
     def _load_records(self) -> None:
         """Prepare to replay the entries that the journal has loaded at the start of an attempt."""
@@ -144,7 +160,7 @@ class Run(ABC):
     # For operations
 
     def key(self, *identity: object) -> str:
-        """Return a key for something without entries: a digest of what identifies it, and a counter among equals."""
+        """Return a new key that is the same in every replay, without writing an entry. Integrations use it for ids."""
         return self.replay.allocate_key(self.replay.identity(*identity))
 
     def begin_operation(self, kind: str, name: str, *, identity: Sequence[object] = (), variant: int = 0) -> Operation:
@@ -158,7 +174,8 @@ class Run(ABC):
             raise LookupError("this works only on the event loop on which the workflow's function was started")
         branch = self.loop.branches.current()
         digest = self.replay.identity(kind, *identity)
-        operation = self._operation_type(kind, name, digest, branch, branch.next_id(digest, variant))
+        call_hash = branch.next_id(digest, variant)
+        operation = self._operation_type(kind, name, digest, branch, call_hash)
         self.replay.begin(operation)
         return operation
 
@@ -173,16 +190,18 @@ class Run(ABC):
         return entry
 
     async def receive(self, request: EntryRequest) -> JournalEntry:
-        """Wait for an entry."""
+        """Wait until the scheduler delivers an entry to the request."""
         operation = request.operation
         if self._must_yield_first(operation):
             await asyncio.sleep(0)
             if self.is_closed:
                 raise asyncio.CancelledError
+
         operation.is_handling_error = is_handling_error()
         self._admit(request)
         if operation.kind == "step":
             request.interrupt = self._interrupt
+
         self.deliveries.add(request)
         self.actions.add(request)
         try:
@@ -206,37 +225,6 @@ class Run(ABC):
 
         return await self.receive(EntryRequest(operation, write, **request_options))
 
-    async def end_of_wait(
-        self, operation: Operation, begun: JournalEntry, reason: str, signal: str = "", *, resume_restarts: bool = False
-    ) -> JournalEntry:
-        """Return the signal's entry, or a TIMEOUT entry once `begun.wait_ms` have passed.
-
-        resume_restarts: the time counts anew when a failed run is resumed.
-        """
-        if not begun.HasField("wait_ms"):  # the wait has no time limit
-            return await self.receive(EntryRequest(operation, signal=signal, reason=reason, is_wait=True))
-        start_ms = self.journal.timeout_start_ms(begun) if resume_restarts else begun.time_ms
-        due_ms = start_ms + begun.wait_ms
-        return await self.record(operation, Kind.TIMEOUT, signal=signal, due_ms=due_ms, reason=reason, is_wait=True)
-
-    def begin_timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
-        """Return a coroutine that sleeps for a timer of asyncio."""
-        wait_ms = None  # a timer beyond the longest duration never fires
-        if 1000 * seconds <= DURATION_MS_MAX:
-            wait_ms = math.ceil(round(1000 * seconds, 3))  # a floating-point error must not add a millisecond
-        operation = self.begin_operation("timer", "asyncio", identity=[is_sleep], variant=wait_ms or 0)
-        if is_sleep:
-            self.note_sleep(operation, wait_ms or 0)
-
-        async def sleep() -> None:
-            begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
-            reason = "timer" if is_sleep else "timeout"
-            ended = await self.end_of_wait(operation, begun, reason, resume_restarts=not is_sleep)
-            if not operation.is_handling_error:
-                operation.branch.last_timer_entries = [begun.number, ended.number]
-
-        return sleep()
-
     def _interrupt(self, request: EntryRequest) -> None:
         """Cancel a step, and record that once it has ended, unless it has an entry by then.
 
@@ -244,9 +232,11 @@ class Run(ABC):
         """
 
         async def write_interruption() -> None:
-            if not (request.done() or self.journal.undelivered[request.operation.key]):
-                fields = {"state": CANCELLED, "error": "the step was interrupted", "wait_ms": 0}
-                await self.journal.write(self.make_entry(request.operation, Kind.RETRY, **fields))
+            operation = request.operation
+            if request.done() or self.journal.undelivered[operation.key]:
+                return
+            entry = self.make_entry(operation, Kind.RETRY, state=CANCELLED, error="the step was interrupted", wait_ms=0)
+            await self.journal.write(entry)
 
         self.actions.interrupt(request, write_interruption)
 
@@ -258,31 +248,7 @@ class Run(ABC):
         self.changed.set()
         return asyncio.CancelledError()
 
-    # Waiting and waking
-
-    async def idle(self) -> None:
-        """Wait until something has changed or an action is due. If nothing happens, read the new entries."""
-        if self.loop.is_busy:
-            seconds = SPIN_SECONDS
-        elif self.deliveries.wait_count:
-            seconds = POLL_SECONDS
-        else:
-            seconds = CANCEL_POLLS * POLL_SECONDS
-        if due_ms := self.actions.next_due_ms():
-            seconds = min(seconds, (due_ms - self.journal.clock.now_ms()) / 1000)
-        if not await self.wait_for_change(max(seconds, 0.001)):
-            await self.journal.refresh()
-
-    async def wait_for_change(self, seconds: float) -> bool:
-        """Wait until something wakes the run. Returns False if the time has run out first."""
-        try:
-            async with asyncio.timeout(seconds):
-                return await self.changed.wait()
-        except TimeoutError:
-            return False
-
-    def wake(self) -> None:
-        self.changed.set()
+    # Callbacks from the journal, the actions and the branches
 
     def _entry_added(self, slot: str) -> None:
         """Called by the journal with the name of the queue in which a new entry awaits its delivery."""

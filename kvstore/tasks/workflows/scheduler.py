@@ -50,7 +50,7 @@ class Scheduler(ABC):
                     return None
                 if self._is_leaving_steps_to_next_worker or not self._may_wake_without_entry:
                     return self._suspension()
-            await self.run.idle()
+            await self._idle()
 
     async def deliver_all(self) -> None:
         """Let the branches run and deliver entries, until they are blocked and no entry is requested."""
@@ -81,6 +81,22 @@ class Scheduler(ABC):
                 break
         if self._may_wake_without_entry:
             run.is_repeatable = False
+
+    async def _idle(self) -> None:
+        """Wait until something has changed or an action is due. If nothing happens, read the new entries."""
+        seconds = self.run.poll_seconds
+        if due_ms := self.actions.next_due_ms():
+            seconds = min(seconds, (due_ms - self.journal.clock.now_ms()) / 1000)
+        if not await self._wait_for_change(max(seconds, 0.001)):
+            await self.journal.refresh()
+
+    async def _wait_for_change(self, seconds: float) -> bool:
+        """Wait until something wakes the run. Returns False if the time has run out first."""
+        try:
+            async with asyncio.timeout(seconds):
+                return await self.run.changed.wait()
+        except TimeoutError:
+            return False
 
     @property
     def is_finished(self) -> bool:

@@ -7,10 +7,8 @@ The workflow learns the outcome only from these entries, so a replay that finds 
 """
 
 import asyncio
-import inspect
 import random
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -22,8 +20,6 @@ from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
-from kvstore.tasks.change import Attempt, running
-from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.causes import ReturnedStep
@@ -34,7 +30,7 @@ from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, l
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run
-from kvstore.tasks.workflows.threads import call_in_thread
+from kvstore.tasks.workflows.step_function import call_step_function
 
 log = Logger(__name__)
 
@@ -100,7 +96,7 @@ class StepCall:
             raise
         except BaseException as error:
             task = asyncio.current_task()
-            if task is not None and task.cancelling():
+            if task is not None and task.cancelling():  # the step was interrupted, which is not a failure
                 raise asyncio.CancelledError from error
             entry = self._report_failure(error, try_number, started)
         await journal.write(entry)
@@ -109,21 +105,20 @@ class StepCall:
         """Log a failed try, and return the entry to write for it."""
         run = self.run
         failure = Failure.of(error)
+        entry = failed_entry(run, self.operation, error, failure.error)
         wait_ms = self._retry_wait_ms(error, failure, try_number)
-        report = log.warning
         if wait_ms is None:
-            entry = failed_entry(run, self.operation, error, failure.error)
             _warn_of_lost_parts(error, entry)
         else:
-            # It is made as a STEP entry, because only those are marked if they follow a cancellation.
-            entry = run.make_entry(self.operation, Kind.STEP, data=b"", error=failure.error, wait_ms=wait_ms)
             entry.kind = Kind.RETRY
-            if failure.is_requested:  # the function has asked for the retry
-                report = log.info
-            else:
+            entry.wait_ms = wait_ms
+            entry.data = b""  # only the last try's exception is stored
+            if not failure.is_requested:
                 run.step_failures[self.operation.key] = failure
-
         entry.took_ms = round(1000 * (asyncio.get_running_loop().time() - started))
+
+        is_retried_on_request = failure.is_requested and entry.kind == Kind.RETRY
+        report = log.info if is_retried_on_request else log.warning
         run_id = run.journal.store.id
         report("step failed", task=run_id, step=entry.name, attempt=try_number, exception=failure.traceback)
         return entry
@@ -155,11 +150,14 @@ class StepCall:
             started = loop.time()
             attempt = journal.store.new_attempt(self.operation.name, try_number)
             attempt.idempotency_key = self._idempotency_key()
-            entry = self.run.make_entry(self.operation, Kind.STEP, data=await self._call_with_timeout(attempt))
+            result = await call_step_function(self.run, self.function, attempt, self.template.run_timeout_ms)
+
+            entry = self.run.make_entry(self.operation, Kind.STEP, data=self._encode_result(result))
             entry.took_ms = round(1000 * (loop.time() - started))
             txn = attempt.request()
             if await journal.write(entry, txn, attempt.tasks):
                 return
+
             # A condition was false. The next call reads newer values, so it does not use up a retry. But if the
             # conditions are the same as last time, calling the function again would not help.
             if txn is None or list(txn.compare) == last_conditions:
@@ -168,42 +166,14 @@ class StepCall:
             await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
         raise StepFailed(CONDITION_FALSE)
 
-    async def _call_with_timeout(self, attempt: Attempt) -> bytes:
-        """Call the function within its time limit, and return its encoded result."""
-        running.set(attempt)
-        seconds = self.template.run_timeout_ms / 1000
-        limit = asyncio.timeout(seconds) if seconds else None
-        try:
-            async with limit or nullcontext():
-                is_async = inspect.iscoroutinefunction(self.function.func)
-                if is_async:
-                    result = self.function()
-                else:
-                    result = await call_in_thread(self.function, partial(self._cancel_thread, attempt, limit))
-                if is_async or inspect.isawaitable(result):
-                    check_async_connections()
-                    result = await result
-        except BaseException as error:
-            attempt.is_cancelled = True  # a thread cannot be interrupted, but may poll this
-            if _has_expired(limit):
-                raise TimeoutError(f"the step took longer than {seconds:g} s") from error
-            raise
+    def _encode_result(self, result: object) -> bytes:
         try:
             return self.signature.encode_result(result)
         except ClientError as error:
             raise NonRetryable(error.message) from None  # another try would only repeat the step's effects
 
-    def _cancel_thread(self, attempt: Attempt, limit: asyncio.Timeout | None) -> bool:
-        """Tell the function's thread that it is cancelled, and return whether to wait for its end."""
-        attempt.is_cancelled = True
-        return not _has_expired(limit) and not self.run.is_closed
-
     def _idempotency_key(self) -> str:
         return digest(self.run.journal.store.id, self.run.journal.serial, self.operation.key)
-
-
-def _has_expired(limit: asyncio.Timeout | None) -> bool:
-    return limit is not None and limit.expired()
 
 
 def decode_or_stop(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:

@@ -8,9 +8,17 @@ from typing import Final, TypeVar, final
 from kvstore.client import errors
 from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
+from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX
 from kvstore.common.transactions import AnyTxn
 from kvstore.errors import RATE_LIMITED, Reason
-from kvstore.pb.tasks_pb2 import Checkpoint, Task, TaskCompleteRequest, TaskCompleteResponse, TaskJournalResponse
+from kvstore.pb.tasks_pb2 import (
+    Checkpoint,
+    JournalEntry,
+    Task,
+    TaskCompleteRequest,
+    TaskCompleteResponse,
+    TaskJournalResponse,
+)
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import RETRY_SECONDS, Attempt
 from kvstore.tasks.connections import is_outage
@@ -72,6 +80,19 @@ class Store:
         if response.number:  # an entry was appended
             self._attempt._on_append()
         return response
+
+    async def drop(self, entries: list[JournalEntry]) -> None:
+        """Delete entries from the journal, in batches that fit into a request."""
+        numbers: list[int] = []
+        size = 0
+        for entry in entries:
+            numbers.append(entry.number)
+            size += entry.ByteSize()
+            is_full = len(numbers) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
+            if is_full or entry is entries[-1]:
+                await self.write(Checkpoint(drop=numbers), txn=None, tasks=())
+                numbers = []
+                size = 0
 
     async def cancel_child(self, id_: str) -> None:
         with suppress(errors.NotFound, errors.PermissionDenied):

@@ -17,6 +17,7 @@ from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
+from kvstore.tasks.workflows.timers import end_of_wait
 
 T = TypeVar("T")
 
@@ -42,7 +43,7 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     if not name:
         run.note_sleep(operation, wait_ms)
     begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
-    await run.end_of_wait(operation, begun, f"sleep {name}".rstrip())
+    await end_of_wait(run, operation, begun, reason=f"sleep {name}".rstrip())
 
 
 @overload
@@ -71,7 +72,7 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     first_entry = await run.record(operation, Kind.WAIT, fields, signal=name)
     must_wait = first_entry.kind == Kind.WAIT
     if must_wait:
-        outcome = await run.end_of_wait(operation, first_entry, reason=f"signal {name}", signal=name)
+        outcome = await end_of_wait(run, operation, first_entry, reason=f"signal {name}", signal=name)
     else:
         outcome = first_entry
 

@@ -69,11 +69,12 @@ class Cancellation:
 
     @property
     def is_pending(self) -> bool:
-        return self.phase not in (Phase.NOT_REQUESTED, Phase.RAISED)
+        """Whether the cancellation is requested, but not yet raised."""
+        return bool(self._journal.index.cancel_requests) and not self.is_raised
 
     @property
     def is_raised(self) -> bool:
-        return self.phase is Phase.RAISED
+        return self._branches.is_cancelled
 
     # Draining
 
@@ -109,9 +110,8 @@ class Cancellation:
         cleanup_from = self._journal.index.cancelling_at or inf
         if self._replay.has_record_ahead_of(operation.branch, before=cleanup_from):
             return True
-        return self._replay.position.is_backdated_here(
-            operation
-        )  # the replay has already placed it before older entries
+        # The replay may already have placed the call before older entries.
+        return self._replay.position.is_backdated_here(operation)
 
     # Cancelling the children
 

@@ -13,92 +13,13 @@ cannot know what `bill` returns. The second gives it the result of `charge`. The
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, NoReturn, Protocol, final
+from typing import NamedTuple, Protocol
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.errors import UNDECIDED
 from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.lenient.operations import LenientOperation
+from kvstore.tasks.workflows.lenient.guesses import Guesses
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.lenient.verdicts import divergence_failure
-from kvstore.tasks.workflows.replay import identity_of
-from kvstore.tasks.workflows.run import Run
-
-_SPECIAL_METHODS: Final = (  # the special methods of an unknown result
-    "getattr getitem call format str repr bool eq ne lt le gt ge hash len iter contains int float index neg abs round "
-    "add sub mul truediv floordiv mod radd rsub rmul rtruediv rfloordiv rmod"
-)
-
-
-@final
-class Unknown:
-    """The result of a step or a child that a dry run has not started. Any use of it ends that run undecided."""
-
-    def __init__(self, run: Run) -> None:
-        self.__run = run
-
-    def _use(self, *_: object, **__: object) -> NoReturn:
-        raise self.__run.stop(UNDECIDED)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """Stop the run without raising. `isinstance` and `match` read this in code that may swallow exceptions."""
-        self.__run.stop(UNDECIDED)
-        return Unknown
-
-
-for _name in _SPECIAL_METHODS.split():
-    setattr(Unknown, f"__{_name}__", Unknown._use)
-
-
-@final
-class Guesses:
-    """Guesses that each step or child without a record replaces the next unclaimed record, and gives it that record."""
-
-    def __init__(self, replay: LenientReplay) -> None:
-        self._verdicts: dict[str, Failure] = {}  # by the replaced record's identity: the failure if the guess is right
-        self.is_refuted = False  # a guess was wrong: in the example, the function calls `charge` after `bill`
-        self._replay = replay
-
-    @property
-    def first_verdict(self) -> Failure | None:
-        return next(iter(self._verdicts.values()), None)
-
-    def guess_key(self, operation: LenientOperation) -> str | None:
-        """Return the key of the record that the operation may replace, or None. Notes the guess, or its refutation."""
-        if operation.identity in self._verdicts:
-            self.is_refuted = True
-        if self.is_refuted or not self._is_new_effect(operation):
-            return None
-
-        record = self._next_record(operation)
-        if record is None:
-            return None
-        recorded_kind = "child" if record.kind == Kind.CHILD else "step"
-        if recorded_kind != operation.kind:
-            return None
-        self._verdicts[identity_of(record)] = divergence_failure(operation, record)
-        return record.key
-
-    def _is_new_effect(self, operation: LenientOperation) -> bool:
-        """Whether this is a step or a child that no earlier attempt has begun or recorded."""
-        if not operation.has_effect or self._replay.unrecorded.was_in_progress(operation):
-            return False
-        keys = self._replay.unclaimed_effects.records.keys()  # a key has the form IDENTITY.SUFFIX
-        return not any(key.startswith(operation.identity) for key in keys)
-
-    def _next_record(self, operation: LenientOperation) -> JournalEntry | None:
-        """Return the next unclaimed record of a step or a child, preferably from the operation's branch."""
-        records = self._replay.unclaimed_effects.records.values()
-        last_replayed = self._replay.position.last_record
-        # An *inserted* record comes from another change of the code, which this worker may not have yet.
-        ahead = [record for record in records if record.number > last_replayed and not record.is_inserted]
-        for record in ahead:
-            if record.branch == operation.branch.id:
-                return record
-        return ahead[0] if ahead else None
 
 
 class Finding(NamedTuple):
@@ -123,17 +44,20 @@ async def evaluate_code(start: Callable[[], Awaitable[DryRun]]) -> Finding:
     finding = await run.play()
     if not _needs_guesses(finding, run.replay):
         return finding
+    return await _refine_by_guessing(await start(), finding)
 
-    run = await start()
+
+async def _refine_by_guessing(run: DryRun, finding: Finding) -> Finding:
     # A guess gives a step the result of another one, which must not lead to real I/O.
     run.journal.store.allows_io = False
     guesses = Guesses(run.replay)
     run.replay.guess_key = guesses.guess_key
     await run.play()
+
     if guesses.is_refuted:  # the function still makes the recorded call, so the new step does not replace it
         return finding._replace(failure=None)
-    if guesses.first_verdict is not None and run.replay.is_past_all_records:  # the rest of the journal fits
-        return finding._replace(failure=guesses.first_verdict)
+    if guesses.first_failure is not None and run.replay.is_past_all_records:  # the rest of the journal fits
+        return finding._replace(failure=guesses.first_failure)
     return finding
 
 

@@ -88,7 +88,7 @@ class DryScheduler(LenientScheduler):
 
     async def _await_thread(self) -> None:
         """Give a thread a moment to wake the function. Give up if none does, or if the function spins."""
-        if self.run.loop.is_busy or not await self.run.wait_for_change(POLL_SECONDS):
+        if self.run.loop.is_busy or not await self._wait_for_change(POLL_SECONDS):
             raise RunStopped(UNDECIDED)
 
     def _function_error(self) -> BaseException | None:

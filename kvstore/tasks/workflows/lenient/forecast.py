@@ -16,7 +16,7 @@ from typing import NamedTuple, final
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.operations import operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
@@ -56,10 +56,11 @@ class Forecast:
         """Whether a new probe could tell more than this one."""
         if self._journal.store.is_dry:  # a replay without effects gets no new results
             return False
-        has_new_entries = self._journal.last_number > probe.taken_at
-        has_caught_up_with_probe = self._replay.position.cursor >= probe.certain_until
-        if not has_new_entries or not has_caught_up_with_probe:
+        if self._journal.last_number <= probe.taken_at:  # the probe has seen all entries
             return False
+        if self._replay.position.cursor < probe.certain_until:  # the probe is still ahead of the replay
+            return False
+
         # An added step runs whatever the forecast is, so only an added wait is worth another probe.
         unmatched_requests = self._deliveries.adoption.candidates()
         return any(operation_of(request).is_sleep_or_wait for request in unmatched_requests)
@@ -75,12 +76,18 @@ class Forecast:
 
     def _first_number_after_added_wait(self) -> float:
         """Return the number of the first entry that comes after an open added wait, or infinity."""
-        waits = [operation for operation in map(operation_of, self._deliveries.requests) if operation.is_sleep_or_wait]
-        # A wait that has been placed in the run's past names the entry that follows it.
-        numbers: list[float] = [wait.backdated_to for wait in waits if wait.backdated_to]
+        first_number = inf
+        for operation in map(operation_of, self._deliveries.requests):
+            if operation.is_sleep_or_wait:
+                first_number = min(first_number, self._number_after(operation))
+        return first_number
 
-        # A wait that this attempt has added is where the probe gave up, if it did.
-        has_new_wait = any(wait.is_inserted and not wait.has_record for wait in waits)
-        if has_new_wait and self.probe is not None:
-            numbers.append(self.probe.certain_until + 1)
-        return min(numbers, default=inf)
+    def _number_after(self, wait: LenientOperation) -> float:
+        """Return the number of the entry before which new code has added the wait, or infinity if none is known."""
+        number = wait.backdated_to or inf  # it is set if the replay has already placed the wait in the run's past
+        if self.probe is None:
+            return number
+        is_added_by_this_attempt = wait.is_inserted and not wait.has_record
+        if is_added_by_this_attempt:  # if the probe gave up, it did so at this wait
+            return min(number, self.probe.certain_until + 1)
+        return number

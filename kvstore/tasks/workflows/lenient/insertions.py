@@ -31,7 +31,7 @@ from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 @final
 class Insertions:
-    """Before each delivery, the run passes the result of `find_missed_record` to `update_pause`."""
+    """The scheduler calls `pause_before` with each delivery's *rank*: the entry's number, or less if backdated."""
 
     def __init__(
         self, journal: Journal, replay: LenientReplay, deliveries: LenientDeliveries, forecast: Forecast
@@ -42,22 +42,37 @@ class Insertions:
         self._deliveries = deliveries
         self._unmatched = deliveries.adoption  # the open calls that have found no record
         self._forecast = forecast  # knows which recorded calls the new code still makes
-        self.is_paused = False
+        self._is_paused = False
 
     def may_start(self, request: EntryRequest) -> bool:
-        return not self.is_paused or self._position.is_backdated_here(operation_of(request))
+        return not self._is_paused or self._position.is_backdated_here(operation_of(request))
 
-    def would_skip_record(self, before: float) -> bool:
-        """Whether an unclaimed record precedes the entry `before`, and an inserted call may lead to it."""
+    def pause_before(self, rank: float, *, has_function_ended: bool) -> bool:
+        """Backdate the calls that keep the function from a missed record. Returns whether the delivery must wait."""
+        if not self._position.is_ahead(rank):
+            return False
+        # Once the function has ended, its remaining tasks get no signals, so a pause for their waits would never end.
+        missed = None if has_function_ended else self._find_missed_record(rank)
+        self._update_pause(missed)
+        return self._is_paused
+
+    def would_skip_record(self, rank: float) -> bool:
+        """Whether the delivery would skip an unclaimed record, to which an inserted call may lead."""
         may_have_insertion = self._unmatched.has_requests or self._position.is_any_backdated_here
-        return may_have_insertion and self._replay.next_unclaimed(self._position.cursor) < before
+        if not may_have_insertion or not self._position.is_ahead(rank):
+            return False
+        return self._replay.next_unclaimed(self._position.cursor) < self._search_limit(rank)
 
-    def find_missed_record(self, before: float) -> JournalEntry | None:
-        """Return the first record between the cursor and the entry `before` that the function may still claim."""
-        if not self.would_skip_record(before):
+    def _search_limit(self, rank: float) -> float:
+        """Records count only up to the delivery, or up to a cancellation that the replay has not come to."""
+        return min(rank, self._unmatched.limit)
+
+    def _find_missed_record(self, rank: float) -> JournalEntry | None:
+        if not self.would_skip_record(rank):
             return None
+        limit = self._search_limit(rank)
         for record in self._replay.unclaimed.values():
-            if record.number >= before:
+            if record.number >= limit:
                 break
             if record.number <= self._position.cursor:
                 continue
@@ -65,16 +80,15 @@ class Insertions:
                 return record
         return None
 
-    def update_pause(self, missed: JournalEntry | None) -> None:
-        """Backdate the calls that were inserted before the missed record, and set `is_paused`."""
+    def _update_pause(self, missed: JournalEntry | None) -> None:
         if missed is None and not self._position.is_any_backdated_here:
-            self.is_paused = False
+            self._is_paused = False
             return
 
         if missed is not None:
             self._backdate_calls_before(missed)
-        self.is_paused = any(self._may_pause_for(operation, missed) for operation in self._backdated_here())
-        if self.is_paused:
+        self._is_paused = any(self._may_pause_for(operation, missed) for operation in self._backdated_here())
+        if self._is_paused:
             self._backdate_inserted_timeouts()
 
     # Which calls are backdated

@@ -39,7 +39,7 @@ class LiveScheduler(LenientScheduler):
         if suspension is None:
             self.run.closing_note = self.run.cancellation.report_skipped(self.run.admission.refused)
         elif self._is_leaving_steps_to_next_worker:
-            suspension.seen = self.run.stamps.last_seen_before_unstarted_steps()
+            suspension.seen = self.run.stamper.last_seen_before_unstarted_steps()
         return suspension
 
     async def deliver_all(self) -> None:

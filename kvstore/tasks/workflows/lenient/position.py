@@ -53,6 +53,10 @@ class Position:
         elif operation.has_effect:
             self.last_record = max(self.last_record, entry.number)
 
+    def is_ahead(self, rank: float) -> bool:
+        """Whether a delivery lies beyond this point. `audit` has the rank 1.5, and is not ahead of the cursor 1."""
+        return rank >= self.cursor + 1
+
     def expect_early(self, event: JournalEntry) -> None:
         """Treat a signal or a child's end as backdated. The cluster writes those entries, so they carry no mark."""
         self._early_event = event

@@ -31,7 +31,7 @@ from kvstore.tasks.workflows.replay import Replay
 
 @final
 class LenientReplay(Replay[LenientOperation]):
-    """The run reports each operation to `begin`, to `note_call` if it is an effect, and to `note_delivery`."""
+    """The run reports each operation to `begin`, to `note_effect_start` if it is an effect, and to `note_delivery`."""
 
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
@@ -44,7 +44,7 @@ class LenientReplay(Replay[LenientOperation]):
         self.additions = Additions()
         self.unclaimed_effects = UnclaimedEffects()
         self.races = Races(journal, self.unrecorded)
-        self.is_verdict_due = False  # there is new evidence
+        self.is_verdict_due = False  # true if there is new evidence since the last verdict
 
     # The unclaimed records, which `self.unclaimed` holds by key, in the journal's order
 
@@ -98,14 +98,19 @@ class LenientReplay(Replay[LenientOperation]):
 
     def claim(self, operation: LenientOperation, key: str) -> None:
         """Give the operation a key of the form IDENTITY.SUFFIX, and the record under that key if there is one."""
-        record_numbers = self._journal.index.first_number_by_key
-        is_in_order = key in self.unclaimed and not backdating_of(self.unclaimed[key])
-        if is_in_order and operation.kind != "timer":  # a timer runs beside its caller, and may be recorded later
-            operation.branch.reached_entry = record_numbers[key]
-
-        operation.has_entry = key in record_numbers
+        self._move_branch_to_record(operation, key)
+        operation.has_entry = key in self._journal.index.first_number_by_key
         self.unrecorded.note_call(operation)
         super().claim(operation, key)
+
+    def _move_branch_to_record(self, operation: LenientOperation, key: str) -> None:
+        """Note that the calling asyncio task has come as far as the record under this key."""
+        record = self.unclaimed.get(key)
+        if record is None or backdating_of(record):
+            return
+        if operation.kind == "timer":  # a timer runs beside its caller, and may be recorded later
+            return
+        operation.branch.reached_entry = self._journal.index.first_number_by_key[key]
 
     def change_key(self, operation: LenientOperation, key: str) -> None:
         """Let the operation claim another key, and free its old key for the next call with the same identity.
@@ -117,7 +122,7 @@ class LenientReplay(Replay[LenientOperation]):
         self._last_suffixes[identity] = min(self._last_suffixes[identity], int(suffix) - 1)
         self.claim(operation, key)
 
-    def note_call(self, operation: LenientOperation) -> None:
+    def note_effect_start(self, operation: LenientOperation) -> None:
         """Note that a step or a child is about to start. If it may replace a record, a new verdict is due."""
         if operation.has_record or operation.identity in self.additions.harmless_identities:
             return
@@ -145,6 +150,8 @@ class LenientReplay(Replay[LenientOperation]):
         operation.has_entry = True
         self.position.pass_entry(operation, entry)
         self.unrecorded.note_delivery(operation, entry)
+
+        # An inserted call has a newer entry than the records that follow it, so it must not move the replay past them.
         if entry.is_inserted or self._is_backdated_before_records(operation):
             operation.is_inserted = True
         if not operation.is_inserted:

@@ -23,12 +23,13 @@ from kvstore.tasks.workflows.lenient.admission import Admission
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.cancellation import Cancellation
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.dry import Unknown
 from kvstore.tasks.workflows.lenient.forecast import Forecast
 from kvstore.tasks.workflows.lenient.insertions import Insertions
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.lenient.stamps import Stamps
+from kvstore.tasks.workflows.lenient.stamping import Stamper
+from kvstore.tasks.workflows.lenient.stamps import Evidence
+from kvstore.tasks.workflows.lenient.unknown import Unknown
 from kvstore.tasks.workflows.lenient.unwinding import Unwinding
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run
@@ -54,27 +55,30 @@ class LenientRun(Run):
 
         # For a cancellation
         self.cancellation = Cancellation(journal, self.replay, branches, self.deliveries, self.causes)
-        self.admission = Admission(self.cancellation, self.stop)
-        self.unwinding = Unwinding(self.cancellation, self.loop)
+        self.admission = Admission(self.cancellation, self.stop)  # refuses further work
+        self.unwinding = Unwinding(self.cancellation, self.loop)  # carries `Cancelled` through the branches
 
         # For changed code
-        self.forecast = Forecast(journal, self.replay, self.deliveries)
-        self.insertions = Insertions(journal, self.replay, self.deliveries, self.forecast)
-        self.stamps = Stamps(journal, self.replay, self.deliveries)
+        self.forecast = Forecast(journal, self.replay, self.deliveries)  # knows which recorded calls remain
+        self.insertions = Insertions(journal, self.replay, self.deliveries, self.forecast)  # pauses for added calls
+        self.stamper = Stamper(self.replay, self.deliveries)  # writes stamps
+        self.evidence = Evidence(journal, self.replay, self.deliveries)  # reads them
         self.skips_added_waits = False  # true only in a trial replay that has no effect
 
     def _load_records(self) -> None:
         self.forecast.probe = None  # the last prediction has not seen the new records
-        self.stamps.read()
+        self.evidence.read()
         super()._load_records()
 
     def _delete_parts(self) -> None:
         super()._delete_parts()
-        del self.cancellation, self.admission, self.unwinding, self.forecast, self.insertions, self.stamps
+        del self.cancellation, self.admission, self.unwinding
+        del self.forecast, self.insertions, self.stamper, self.evidence
 
     # Operations
 
     def _must_yield_first(self, operation: Operation) -> bool:
+        # A retry loop that swallows `Cancelled` would otherwise never yield.
         return super()._must_yield_first(operation) or self.is_cancelled
 
     def _admit(self, request: EntryRequest, /) -> None:
@@ -90,13 +94,13 @@ class LenientRun(Run):
             self.replay.position.backdate(operation)
         starts_at_once = not request.due_ms and not request.is_wait
         if operation.has_effect and starts_at_once:
-            self.replay.note_call(operation)
+            self.replay.note_effect_start(operation)
 
     def _is_added_to_past(self, operation: LenientOperation) -> bool:
         """Whether the stamps prove that new code has added this call to a part of the run that is over."""
         if not self.is_repeatable or operation not in self.replay.unrecorded.in_progress:
             return False
-        if not self.stamps.is_new(operation):
+        if not self.evidence.is_new(operation):
             return False
         has_moved_from_other_branch = self.deliveries.adoption.has_match_ahead(operation)
         return not has_moved_from_other_branch
@@ -105,10 +109,12 @@ class LenientRun(Run):
         """Make an entry, with a stamp that tells later replays how far the run had come."""
         assert isinstance(operation, LenientOperation)
         entry = super().make_entry(operation, kind, **fields)
-        entry.is_inserted = self.replay.has_effects_ahead
+        entry.is_inserted = self.replay.has_effects_ahead  # recorded steps follow this call
+
         is_late = operation.was_cancelled and kind != Kind.RETRY  # it ends although the function has cancelled it
-        stamp = self.stamps.make(operation, is_late=is_late)
+        stamp = self.stamper.make(operation, is_late=is_late)
         entry.numbers.extend(stamp.numbers())
+
         if kind == Kind.SLEEP and operation.is_asyncio_sleep:  # version 0.3 finds this record by its line's text
             entry.data = operation.site.text_digest
         elif kind == Kind.WAIT and self.skips_added_waits:
@@ -126,7 +132,7 @@ class LenientRun(Run):
             self.admission.check_repetition(operation)
 
     async def patched(self, name: str, *, retired: bool) -> bool:
-        """Return the recorded answer. Without one, record False if the run has passed this point, and else True."""
+        """Return whether to take the new code path: only if old code has not passed this point. Records the answer."""
         if retired:
             return True
         operation = cast(LenientOperation, self.begin_operation("patch", name, identity=[name]))
@@ -142,6 +148,7 @@ class LenientRun(Run):
         return entry.data != PATCH_SKIPPED
 
     def unknown_result(self, entry: JournalEntry, /) -> object:
+        """Return a placeholder if a trial replay has invented the entry instead of running the step, or else None."""
         store = self.journal.store
         if isinstance(store, DryStore) and entry.number > store.last_real_number:
             return Unknown(self)

@@ -22,12 +22,12 @@ from kvstore.tasks.workflows.deliveries import FIRST_EVENT
 from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.lenient.cancellation import Phase
-from kvstore.tasks.workflows.lenient.deliveries import BACKDATED_LEAD, LenientDeliveries
+from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.forecast import Probe
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.run import LenientRun
-from kvstore.tasks.workflows.lenient.sleeps import adopt_changed_sleep
+from kvstore.tasks.workflows.lenient.sleeps import ChangedSleeps
 from kvstore.tasks.workflows.replay import describe, went_astray
 from kvstore.tasks.workflows.scheduler import Scheduler
 
@@ -60,10 +60,8 @@ class LenientScheduler(Scheduler):
         """Make one move, after which the run's asyncio tasks go on. Returns False if there is nothing to do."""
         run = self.run
         self.replay.note_blocked()
-        if not self.deliveries.compensations:
-            has_passed_on_cancellation = run.unwinding.advance()  # from one asyncio task to the next
-            if has_passed_on_cancellation:
-                return True
+        if self._spread_cancellation():
+            return True
 
         # Once the function has ended, its remaining tasks must not consume signals.
         events_blocked_from = FIRST_EVENT if run.root.done() else run.cancellation.events_blocked_from
@@ -73,13 +71,19 @@ class LenientScheduler(Scheduler):
             if must_choose_again:
                 return True
 
-        is_paused = self._pause_for_insertions(rank)
+        is_paused = run.insertions.pause_before(rank, has_function_ended=run.root.done())
         if not is_paused:
             return self._deliver_or_cancel(rank)
         # Only the backdated call may go on, with a signal or a child's end that has arrived for it.
         if self.deliveries.deliver_event_early(events_blocked_from):
             return True
         return self._deliver_or_cancel(NO_ENTRY)
+
+    def _spread_cancellation(self) -> bool:
+        """Pass `Cancelled` on to further asyncio tasks, unless one is undoing its work. Returns whether it did."""
+        if not self.run.is_cancelled or self.deliveries.compensations:
+            return False
+        return self.run.unwinding.advance()
 
     def _deliver_or_cancel(self, rank: float) -> bool:
         """Deliver the entry of this rank, or the cancellation if it comes first. Returns False if there is neither."""
@@ -104,53 +108,37 @@ class LenientScheduler(Scheduler):
             return False
         return not self.is_finished and self.run.cancellation.is_drained
 
-    def _moves_replay_forward(self, rank: float) -> bool:
-        """Whether an entry comes after the last delivered entry, and after what is backdated to that point."""
-        rank_if_backdated_here = self.replay.position.cursor + 1 - BACKDATED_LEAD
-        return rank > rank_if_backdated_here
-
     async def _examine_skipped_record(self, rank: float, /) -> bool:
         """If the next delivery would skip an unclaimed record, run a probe, or give the record to a changed sleep.
 
         Returns whether it has done either, so that the next entry must be chosen again.
         """
-        forecast = self.run.forecast
-        if not self._moves_replay_forward(rank):
-            return False
-        if not self.run.insertions.would_skip_record(min(rank, self.deliveries.adoption.limit)):
+        if not self.run.insertions.would_skip_record(rank):
             return False
 
+        forecast = self.run.forecast
         if forecast.probe is None or forecast.is_outdated(forecast.probe):
             forecast.probe = await self._probe()
             return True
-        return adopt_changed_sleep(self.journal, self.replay, self.deliveries, forecast.probe)
-
-    def _pause_for_insertions(self, rank: float) -> bool:
-        """Backdate the operations that keep the function from a record. Returns whether the next entry must wait."""
-        if not self._moves_replay_forward(rank):
-            return False
-        insertions = self.run.insertions
-        before = min(rank, self.deliveries.adoption.limit)
-        # Once the function has ended, its remaining tasks get no signals, so a pause for their waits would never end.
-        missed = None if self.run.root.done() else insertions.find_missed_record(before)
-        insertions.update_pause(missed)
-        return insertions.is_paused
+        return ChangedSleeps(self.journal, self.replay, self.deliveries, forecast.probe).adopt_one()
 
     # Starting steps and writes
 
     def _start_actions(self) -> None:
         """Start the ready steps and writes. If a cancellation is due, begin it instead, once nothing is running."""
-        actions = self.actions
         cancellation = self.run.cancellation
-        is_cancellation_due = not actions.steps.running and cancellation.is_drained
-        if is_cancellation_due and actions.writes.running:
-            return
+        is_cancellation_due = not self.actions.steps.running and cancellation.is_drained
         if is_cancellation_due:
-            self._refuse_cancellation_in_past()
-            note = cancellation.begin_cancelling_children()
-            actions.start(partial(self._cancel_children, note), actions.steps, copy_context())
+            if not self.actions.writes.running:
+                self._begin_cancellation()
         elif cancellation.phase is not Phase.CANCELLING_CHILDREN:
-            actions.start_ready(self._may_start)
+            self.actions.start_ready(self._may_start)
+
+    def _begin_cancellation(self) -> None:
+        """Cancel the run's children in the background. That ends with a CANCELLING entry, which raises `Cancelled`."""
+        self._refuse_cancellation_in_past()
+        note = self.run.cancellation.begin_cancelling_children()
+        self.actions.start(partial(self._cancel_children, note), self.actions.steps, copy_context())
 
     def _refuse_cancellation_in_past(self) -> None:
         """Fail the run if it would be cancelled at a wait that new code has added before completed calls.
@@ -165,6 +153,7 @@ class LenientScheduler(Scheduler):
             raise RunStopped(went_astray(line="", difference=f"it is cancelled at a wait that was added before {past}"))
 
     def _may_start(self, request: EntryRequest) -> bool:
+        """Whether a step or a write may start. A pending cancellation or a pause holds most of them back."""
         is_stopped = request.is_effect and self.run.cancellation.is_pending
         if is_stopped and not self.run.cancellation.must_wait_for(request):
             return False

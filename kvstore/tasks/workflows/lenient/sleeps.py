@@ -15,6 +15,7 @@ has not claimed so far, and `probe.has_claimed` tells which of them it is going 
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.entries import Kind
@@ -27,77 +28,75 @@ from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.replay import identity_of
 
 
-def adopt_changed_sleep(journal: Journal, replay: LenientReplay, deliveries: LenientDeliveries, probe: Probe) -> bool:
-    """Let at most one waiting sleep adopt an orphaned record. Returns whether a sleep has done so."""
-    for request in deliveries.adoption.candidates():
-        sleep = operation_of(request)
-        if not sleep.is_unnamed_sleep:
-            continue
+@dataclass(slots=True)
+class ChangedSleeps:
+    journal: Journal
+    replay: LenientReplay
+    deliveries: LenientDeliveries  # has the requests of the waiting calls
+    probe: Probe
 
-        is_only_branch = all(other.operation.branch is sleep.branch for other in deliveries.requests)
-        for orphan in _next_orphans(sleep, replay, probe):
-            if _had_gone_past(sleep, orphan, journal, replay, probe, is_only_branch=is_only_branch):
-                deliveries.adopt(request, orphan.key)
-                return True
-    return False
-
-
-def _had_gone_past(
-    sleep: LenientOperation,
-    orphan: JournalEntry,
-    journal: Journal,
-    replay: LenientReplay,
-    probe: Probe,
-    *,
-    is_only_branch: bool,
-) -> bool:
-    """Whether the orphaned sleep had ended, and the run had gone past the point at which the new sleep stands.
-
-    is_only_branch: no other branch (asyncio task) is waiting, so every further call of the run comes after the sleep.
-    """
-    wake_up = journal.recorded_end(orphan.key)
-    if wake_up is None:
+    def adopt_one(self) -> bool:
+        """Let at most one waiting sleep adopt an orphaned record. Returns whether a sleep has done so."""
+        for request in self.deliveries.adoption.candidates():
+            sleep = operation_of(request)
+            if not sleep.is_unnamed_sleep:
+                continue
+            for orphan in self._next_orphans(sleep):
+                if self._had_gone_past(sleep, orphan):
+                    self.deliveries.adopt(request, orphan.key)
+                    return True
         return False
 
-    later_in_run = [record for record in replay.unclaimed.values() if record.number > orphan.number]
-    later_in_branch = [record for record in later_in_run if record.branch == sleep.branch.id]
+    def _next_orphans(self, sleep: LenientOperation) -> list[JournalEntry]:
+        """Return the orphans that come next in the sleep's branch (asyncio task), with no other record in between."""
+        orphans = []
+        seen_calls = set()
+        for record in self._records_ahead(sleep.branch.id):
+            if not _is_same_sleep_function(sleep, record) or self.probe.has_claimed(record):
+                break
+            call = (identity_of(record), line_of(record))
+            if call in seen_calls:  # this record belongs to the next round of a loop
+                break
+            seen_calls.add(call)
+            orphans.append(record)
+        return orphans
 
-    # The usual evidence: after the sleep, the new code makes a call that is already recorded, like `remind` above.
-    after_sleep = later_in_run if is_only_branch else later_in_branch
-    if any(probe.has_claimed(record) for record in after_sleep):
-        return True
+    def _records_ahead(self, branch_id: int) -> Iterator[JournalEntry]:
+        """Yield the branch's unclaimed records after the last delivered entry. Old records may belong to any branch."""
+        for record in self._unclaimed_after(self.replay.position.cursor):
+            if record.branch == branch_id or not names_its_branch(record):
+                yield record
 
-    # No call can follow the last sleep of a parallel branch, as in `gather(sleep(60), work())`. There it is enough
-    # that the branch had woken up, provided that the new code has deleted no later call other than sleeps.
-    was_last_of_parallel_branch = sleep.branch.depth > 0 and not later_in_branch
-    if not was_last_of_parallel_branch:
-        return False
-    if any(probe.is_call_deleted(record) for record in later_in_run if record.kind != Kind.SLEEP):
-        return False
-    return wake_up.number <= journal.past.acted_until
+    def _unclaimed_after(self, number: int) -> Iterator[JournalEntry]:
+        return (record for record in self.replay.unclaimed.values() if record.number > number)
 
+    def _had_gone_past(self, sleep: LenientOperation, orphan: JournalEntry) -> bool:
+        """Whether the orphaned sleep had ended, and the run had gone past the point at which the new sleep stands."""
+        wake_up = self.journal.recorded_end(orphan.key)
+        if wake_up is None:
+            return False
 
-def _next_orphans(sleep: LenientOperation, replay: LenientReplay, probe: Probe) -> list[JournalEntry]:
-    """Return the orphaned sleeps that come next in the sleep's branch, with no other record between them."""
-    orphans = []
-    seen_calls = set()
-    for record in _records_ahead(sleep.branch.id, replay):
-        if not _is_same_sleep_function(sleep, record) or probe.has_claimed(record):
-            break
-        call = (identity_of(record), line_of(record))
-        if call in seen_calls:  # this record belongs to the next round of a loop
-            break
-        seen_calls.add(call)
-        orphans.append(record)
-    return orphans
+        later_records = list(self._unclaimed_after(orphan.number))
+        if self._leads_to_recorded_call(sleep, later_records):
+            return True
+        had_woken_up = wake_up.number <= self.journal.past.acted_until
+        return had_woken_up and self._ends_parallel_branch(sleep, later_records)
 
+    def _leads_to_recorded_call(self, sleep: LenientOperation, later_records: list[JournalEntry]) -> bool:
+        """Whether the new code makes a recorded call after the sleep, like `remind` in the example."""
+        claimed = [record for record in later_records if self.probe.has_claimed(record)]
+        is_only_branch = all(request.operation.branch is sleep.branch for request in self.deliveries.requests)
+        if is_only_branch:  # every further call of the run comes after the sleep
+            return bool(claimed)
+        return any(record.branch == sleep.branch.id for record in claimed)
 
-def _records_ahead(branch_id: int, replay: LenientReplay) -> Iterator[JournalEntry]:
-    """Yield the branch's unclaimed records after the last delivered entry. Old records may belong to any branch."""
-    for record in replay.unclaimed.values():
-        is_of_other_branch = names_its_branch(record) and record.branch != branch_id
-        if record.number > replay.position.cursor and not is_of_other_branch:
-            yield record
+    def _ends_parallel_branch(self, sleep: LenientOperation, later_records: list[JournalEntry]) -> bool:
+        """Whether no call can follow the sleep, as in `gather(sleep(60), work())`, and later work is unchanged."""
+        is_root = sleep.branch.depth == 0
+        if is_root or any(record.branch == sleep.branch.id for record in later_records):
+            return False
+        later_work = [record for record in later_records if record.kind != Kind.SLEEP]
+        return not any(self.probe.is_call_deleted(record) for record in later_work)
 
 
 def _is_same_sleep_function(sleep: LenientOperation, record: JournalEntry) -> bool:

@@ -13,23 +13,20 @@ A suspension is evidence too, because a run is suspended only when none of its s
 Positions are entry numbers. The `cursor` is the newest delivered entry, and `called_after` is the cursor at a call.
 """
 
-from typing import Final, final
+from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.deliveries import Deliveries
 from kvstore.tasks.workflows.entries import NOTE, Kind
 from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
+from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.records import Stamp
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
-IN_PROGRESS_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
-SIGNALLED_MAX: Final = 16  # a stamp also lists up to this many waits that have got their signal
-
 
 @final
-class Stamps:
-    """Makes the stamps of this attempt, and draws conclusions from those of earlier attempts."""
+class Evidence:
+    """Draws conclusions from the stamps and the last suspension of earlier attempts."""
 
     def __init__(self, journal: Journal, replay: LenientReplay, deliveries: Deliveries) -> None:
         self._journal = journal
@@ -38,41 +35,6 @@ class Stamps:
         self._deliveries = deliveries
         self._last_unstamped_number = 0  # version 0.3 and strict workflows write entries without a `Stamp`
         self._newest_stamp: Stamp | None = None  # that of the newest loaded entry, if it has one
-
-    # Leaving evidence
-
-    def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
-        """Return the stamp for an entry of the operation.
-
-        is_late: the operation ends although it was cancelled, and must not look like the winner of its race.
-        """
-        without_evidence = Stamp(line_digest=operation.line_digest)  # identifies only the calling line of a sleep
-        if self._position.is_backdated_here(operation):  # a call that is inserted into the past shows no progress
-            return without_evidence._replace(backdated_to=operation.backdated_to)
-        if is_late or len(self._unrecorded.in_progress) > IN_PROGRESS_MAX:
-            return without_evidence
-        return self._progress_stamp(operation)
-
-    def _progress_stamp(self, operation: LenientOperation) -> Stamp:
-        # When the run was last blocked, it had made all the calls that precede the next entry.
-        next_number = self._position.blocked_at + 1
-        others = [call.short_hash for call in self._unrecorded.in_progress if call is not operation]
-        signalled = self._unrecorded.take_newly_signalled(SIGNALLED_MAX)
-        return Stamp(
-            line_digest=operation.line_digest, settled_until=next_number, in_progress=others, signalled=signalled
-        )
-
-    def last_seen_before_unstarted_steps(self) -> int:
-        """Return the position at which a stopping worker suspends a run whose next steps it has not started.
-
-        The next worker must not take those steps for new ones. If they were called after entry 5, this returns 5. But
-        if a recorded call is waiting too, a suspension at 5 would look like an ordinary one, so this returns 4.
-        """
-        first_called_after = next((call.called_after for call in self._unrecorded.in_progress), self._position.cursor)
-        is_recorded_call_waiting = any(operation_of(request).has_entry for request in self._deliveries.requests)
-        return max(first_called_after - 1, 0) if is_recorded_call_waiting else first_called_after
-
-    # Using evidence
 
     def read(self) -> None:
         """Read the stamps of the entries that the journal has newly loaded."""
@@ -110,7 +72,7 @@ class Stamps:
 
     def _is_suspension_evidence(self, suspended_at: int) -> bool:
         if self._newest_stamp is None:
-            return False  # the worker followed other rules
+            return False  # an older or a strict worker has suspended the run, by other rules
         if self._newest_stamp.backdated_to:
             return False  # the run may have been waiting at a call that was inserted into its past
         if any(number <= suspended_at for number in self._journal.index.cancel_requests):

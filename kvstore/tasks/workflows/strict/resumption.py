@@ -29,7 +29,7 @@ class Resumption:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._entries = journal.past.newly_loaded
-        self._rewinds = journal.rewinds
+        self._rewinds = journal.rewinds  # knows which entries the resumption has undone
         self._compensation = self._compensation_numbers()
         self._same_states_until = self._first_changed_number()
 
@@ -51,9 +51,10 @@ class Resumption:
         A resumed run must make such a call, or it might repeat the effect.
         """
         journal = self._journal
-        if entry.kind not in EFFECTS or journal.index.first_number_by_key.get(entry.key) != entry.number:
+        if entry.kind not in EFFECTS:  # neither a step nor a child
             return False
-        if not has_stamp(entry):
+        is_record = journal.index.first_number_by_key.get(entry.key) == entry.number
+        if not is_record or not has_stamp(entry):
             return False
 
         stamp = Stamp.of(entry)
@@ -74,7 +75,9 @@ class Resumption:
     def _first_changed_number(self) -> int:
         """Return the entry number before which the run passes through the same states as before its failure."""
         rewinds = self._rewinds
-        undone_numbers = self._compensation.union(rewinds.forgotten, rewinds.failure_start_by_entry)
+        followed_failure = rewinds.failure_start_by_entry.keys()
+        undone_numbers = {*rewinds.forgotten, *followed_failure, *self._compensation}
+
         first_number = min([rewinds.last_resume_number, *undone_numbers])
         for entry in self._entries:
             is_replaced_by_rerun = entry.key in rewinds.discarded_keys

@@ -14,6 +14,11 @@ from kvstore.tasks.workflows.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.scheduler import Scheduler
 from kvstore.tasks.workflows.spinning import SPIN_SECONDS
+from kvstore.tasks.workflows.strict.cancellation import (
+    deliver_cancellation,
+    must_cancel_children,
+    pending_cancel_number,
+)
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
 from kvstore.tasks.workflows.strict.differences import DifferenceFinder
 from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
@@ -41,7 +46,7 @@ class StrictScheduler(Scheduler):
         """Compare the replay with the journal, and deliver the next entry. Returns False if there is none."""
         number = self._next_number()
         if self._differences.find_before(number) is not None:
-            number = await self._await_stragglers()
+            number = await self._await_stragglers()  # raises if the difference remains
         if self.replay.is_in_unverified_past:  # there is no fingerprint here, so collect other evidence
             self.run.unverified_past.note_blocked_replay(has_function_ended=self.run.root.done())
 
@@ -50,8 +55,8 @@ class StrictScheduler(Scheduler):
             fingerprint = self.deliveries.fingerprint if self.run.is_repeatable else NO_FINGERPRINT
             self.run.stamp = Stamp(self.journal.last_number, fingerprint)
             return False
-        if number == self._pending_cancel_number:
-            self._deliver_cancellation()
+        if number == pending_cancel_number(self.run):
+            deliver_cancellation(self.run)
         else:
             self._advance_time_to(self.deliveries.deliver())
         return True
@@ -63,7 +68,7 @@ class StrictScheduler(Scheduler):
         else:
             delivery = self.deliveries.select_next()
         requested_number = END_OF_JOURNAL if delivery is None else delivery.rank
-        cancel_number = self._pending_cancel_number
+        cancel_number = pending_cancel_number(self.run)
         if cancel_number is None:
             return requested_number
         return min(requested_number, cancel_number)
@@ -81,7 +86,7 @@ class StrictScheduler(Scheduler):
                 return number
             if not self._may_wake_without_entry or self.run.loop.host.time() > deadline:
                 raise RunStopped(failure)
-            await self.run.wait_for_change(SPIN_SECONDS)
+            await self._wait_for_change(SPIN_SECONDS)
             await self._run_branches()
 
     # Suspending
@@ -129,38 +134,14 @@ class StrictScheduler(Scheduler):
                 return False
         return True
 
-    # Cancellation has three stages:
-    #
-    # 1. Requested: the journal has a CANCEL entry, which waits for its turn like any other entry.
-    # 2. Delivered (`is_cancelled`): the function's asyncio task, `root`, is cancelled, so it gets a `CancelledError`.
-    # 3. Propagated: the run's children are cancelled, and a CANCELLING entry records that. Only then may the function
-    #    start further steps and children to clean up. A child that started earlier would be cancelled with the others.
-
-    @property
-    def _pending_cancel_number(self) -> int | None:
-        """The number of the CANCEL entry that has yet to be delivered, if there is one."""
-        if self.run.is_cancelled or self.run.root.done():
-            return None
-        cancel_numbers = self.journal.index.cancel_requests
-        return cancel_numbers[0] if cancel_numbers else None
-
-    def _deliver_cancellation(self) -> None:
-        self.run.is_cancelled = True
-        self.replay.last_delivered = max(self.replay.last_delivered, self.journal.index.cancel_requests[0])
-        self.run.is_root_cancelled = self.run.root.cancel()
-
-    @property
-    def _must_cancel_children(self) -> bool:
-        """Whether the cancellation is delivered, but not yet propagated."""
-        has_cancelling_entry = self.journal.index.cancelling_at != 0
-        return self.run.is_cancelled and not has_cancelling_entry
+    # Starting steps and writes
 
     @property
     def is_finished(self) -> bool:
-        return super().is_finished and not self._must_cancel_children
+        return super().is_finished and not must_cancel_children(self.run)
 
     def _start_actions(self) -> None:
-        if self._must_cancel_children:
+        if must_cancel_children(self.run):
             self.run.child_canceller.start_if_ready(self._cancel_children)
         started_requests = self.actions.start_ready(self._may_start)
         self.run.child_canceller.track_submissions(started_requests)
@@ -168,5 +149,6 @@ class StrictScheduler(Scheduler):
     def _may_start(self, request: EntryRequest) -> bool:
         if not super()._may_start(request):
             return False
-        must_await_propagation = request.is_effect and self._must_cancel_children
-        return not must_await_propagation
+        # A cancelled run starts its cleanup steps and new children only once its earlier children are cancelled.
+        must_wait = request.is_effect and must_cancel_children(self.run)
+        return not must_wait

@@ -1,0 +1,91 @@
+"""Durable timers: the waits of a workflow that end at a given time, even if its worker has crashed in between.
+
+    1  SLEEP, wait_ms=60000    the timer begins, and the cluster gives this entry its time
+    2  TIMEOUT                 written a minute later, by whichever worker has the run then
+
+A replay that finds both entries does not wait at all.
+"""
+
+import math
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Protocol
+
+from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.replay import Operation
+
+
+class TimedRun(Protocol):
+    """What a timer needs from its `Run`."""
+
+    journal: Journal
+
+    def begin_operation(self, kind: str, name: str, *, identity: Sequence[object] = (), variant: int = 0) -> Operation:
+        """Return what identifies a call in the journal."""
+
+    def note_sleep(self, operation: Operation, wait_ms: int, /) -> None:
+        """Note the duration by which later replays recognise a sleep."""
+
+    async def receive(self, request: EntryRequest) -> JournalEntry:
+        """Wait for an entry."""
+
+    async def record(
+        self,
+        operation: Operation,
+        kind: "JournalEntry.Kind.ValueType",
+        make_fields: Callable[[], dict[str, Any]] = ...,
+        **request_options: Any,
+    ) -> JournalEntry:
+        """Return the operation's next entry, which is written first if the journal has none."""
+
+
+def begin_asyncio_timer(run: TimedRun, seconds: float, is_sleep: bool) -> Coroutine[Any, Any, None]:
+    """Return a coroutine that ends when the timer of an `asyncio.sleep` or of a timeout fires."""
+    wait_ms = _wait_ms(seconds)
+    operation = run.begin_operation("timer", "asyncio", identity=[is_sleep], variant=wait_ms or 0)
+    if is_sleep:
+        run.note_sleep(operation, wait_ms or 0)
+
+    async def sleep() -> None:
+        start = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
+        if is_sleep:
+            end = await end_of_wait(run, operation, start, reason="timer")
+        else:
+            end = await end_of_wait(run, operation, start, reason="timeout", resume_restarts=True)
+        if not operation.is_handling_error:
+            # If the calling task now fails with `TimeoutError`, these entries count as the cause.
+            operation.branch.last_timer_entries = [start.number, end.number]
+
+    return sleep()
+
+
+def _wait_ms(seconds: float) -> int | None:
+    """Round a duration up to milliseconds. Returns None if it is so long that the timer never fires."""
+    if 1000 * seconds <= DURATION_MS_MAX:
+        return math.ceil(round(1000 * seconds, 3))  # a floating-point error must not add a millisecond
+    return None
+
+
+async def end_of_wait(
+    run: TimedRun,
+    operation: Operation,
+    start: JournalEntry,
+    *,
+    reason: str,
+    signal: str = "",
+    resume_restarts: bool = False,
+) -> JournalEntry:
+    """Return a TIMEOUT entry once `start.wait_ms` have passed, or the entry of the signal if that arrives earlier.
+
+    reason: the text that the run shows while it is suspended.
+    resume_restarts: the time counts anew when a failed run is resumed.
+    """
+    if not start.HasField("wait_ms"):  # the wait has no time limit
+        return await run.receive(EntryRequest(operation, signal=signal, reason=reason, is_wait=True))
+
+    start_ms = run.journal.timeout_start_ms(start) if resume_restarts else start.time_ms
+    due_ms = start_ms + start.wait_ms
+    return await run.record(operation, Kind.TIMEOUT, signal=signal, due_ms=due_ms, reason=reason, is_wait=True)
