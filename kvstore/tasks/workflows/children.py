@@ -18,12 +18,12 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation
+from kvstore.tasks.workflows.engine.step_call import decode_or_stop, failed_entry
 from kvstore.tasks.workflows.errors import load_error
-from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.step_call import decode_or_stop, failed_entry
 from kvstore.tasks.workflows.steps import step
 from kvstore.tasks.workflows.sync_bridge import awaited
 

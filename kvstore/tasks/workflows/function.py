@@ -16,17 +16,17 @@ from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.change import Attempt, current, running
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.ending import finish
+from kvstore.tasks.workflows.engine.ending import finish
+from kvstore.tasks.workflows.engine.scheduler import Scheduler
+from kvstore.tasks.workflows.engine.suspending import suspend, take_cached
 from kvstore.tasks.workflows.errors import ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.live_scheduler import LiveScheduler
 from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.scheduler import Scheduler
 from kvstore.tasks.workflows.store import DryStore, Store, ignore_progress
 from kvstore.tasks.workflows.strict.run import StrictRun
 from kvstore.tasks.workflows.strict.scheduler import StrictScheduler
-from kvstore.tasks.workflows.suspending import suspend, take_cached
 from kvstore.tasks.workflows.sync_bridge import run_branch
 
 P = ParamSpec("P")

@@ -6,9 +6,9 @@ from typing import Any, final
 from kvstore.client.durations import InvalidOption
 from kvstore.common import codec
 from kvstore.common.task_rules import STATUS_BYTES_MAX
-from kvstore.tasks.workflows.context import active
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.loop.context import active
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
 

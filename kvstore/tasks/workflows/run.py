@@ -19,21 +19,21 @@ from typing import Any, Final
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
-from kvstore.tasks.workflows.actions import Actions
-from kvstore.tasks.workflows.branches import Branch, Branches
-from kvstore.tasks.workflows.causes import Causes
-from kvstore.tasks.workflows.closing import shut_down
-from kvstore.tasks.workflows.context import active, is_handling_error
-from kvstore.tasks.workflows.deliveries import Deliveries
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.actions import Actions
+from kvstore.tasks.workflows.engine.causes import Causes
+from kvstore.tasks.workflows.engine.closing import shut_down
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation, Replay
+from kvstore.tasks.workflows.engine.timers import begin_asyncio_timer
 from kvstore.tasks.workflows.errors import RunStopped
-from kvstore.tasks.workflows.io_guard import IoGuard
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.loop import RunLoop
-from kvstore.tasks.workflows.replay import Operation, Replay
-from kvstore.tasks.workflows.spinning import SPIN_SECONDS, SpinDetector
-from kvstore.tasks.workflows.timers import begin_asyncio_timer
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.loop.branches import Branch, Branches
+from kvstore.tasks.workflows.loop.context import active, is_handling_error
+from kvstore.tasks.workflows.loop.event_loop import RunLoop
+from kvstore.tasks.workflows.loop.io_guard import IoGuard
+from kvstore.tasks.workflows.loop.spinning import SPIN_SECONDS, SpinDetector
 
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
 CANCEL_POLLS: Final = 2  # while only steps are running, check for a cancellation every CANCEL_POLLS * POLL_SECONDS

@@ -11,9 +11,9 @@ from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
+from kvstore.tasks.workflows.engine.step_call import StepCall
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.step_call import StepCall
 from kvstore.tasks.workflows.sync_bridge import awaited
 
 P = ParamSpec("P")

@@ -19,8 +19,8 @@ from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, cast, final
 
-from kvstore.tasks.workflows.context import in_handler, is_handling_error
-from kvstore.tasks.workflows.loop import RunLoop
+from kvstore.tasks.workflows.loop.context import in_handler, is_handling_error
+from kvstore.tasks.workflows.loop.event_loop import RunLoop
 from kvstore.tasks.workflows.run import current_run, in_workflow
 from kvstore.tasks.workflows.threads import Result, start_in_thread
 

@@ -11,10 +11,10 @@ from kvstore.client.tasks import JournalEntry
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.tasks import TaskCancelled, TaskFailed, TaskFunction
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.inline_client import CrashPlan
-from kvstore.tasks.workflows.inline_cluster import InlineCluster
-from kvstore.tasks.workflows.inline_worker import InlineWorker
+from kvstore.tasks.workflows.inline.client import CrashPlan
+from kvstore.tasks.workflows.inline.cluster import InlineCluster
+from kvstore.tasks.workflows.inline.worker import InlineWorker
+from kvstore.tasks.workflows.journal.entries import Kind
 
 P = ParamSpec("P")
 R = TypeVar("R")

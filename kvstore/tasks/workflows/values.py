@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 
 from kvstore.client.task_ids import check_name
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
 

@@ -14,10 +14,10 @@ from kvstore.client.logs import Logger, log_once, warn
 from kvstore.client.task_ids import check_name
 from kvstore.common import codec
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.engine.timers import end_of_wait
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.sync_bridge import awaited
-from kvstore.tasks.workflows.timers import end_of_wait
 
 T = TypeVar("T")
 

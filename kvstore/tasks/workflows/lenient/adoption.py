@@ -15,14 +15,14 @@ from math import inf
 from typing import NamedTuple, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import RequestSet, discard
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.engine.deliveries import RequestSet, discard
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import identity_of
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.records import names_its_branch
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.replay import identity_of
 
 
 class Match(NamedTuple):

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, cast, final
 
-from kvstore.tasks.workflows.branches import Branch, Branches
-from kvstore.tasks.workflows.coroutine_proxy import calling_frames
 from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.lenient.sites import Site, site_of
+from kvstore.tasks.workflows.loop.branches import Branch, Branches
+from kvstore.tasks.workflows.loop.coroutine_proxy import calling_frames
 
 
 @final

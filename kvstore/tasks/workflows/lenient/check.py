@@ -2,9 +2,9 @@
 
 from collections.abc import Awaitable, Callable
 
-from kvstore.tasks.workflows.lenient.dry import evaluate_code
-from kvstore.tasks.workflows.lenient.dry_scheduler import DryScheduler
-from kvstore.tasks.workflows.replay import describe
+from kvstore.tasks.workflows.engine.replay import describe
+from kvstore.tasks.workflows.lenient.dry.evaluation import evaluate_code
+from kvstore.tasks.workflows.lenient.dry.scheduler import DryScheduler
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.verdict import Verdict
 

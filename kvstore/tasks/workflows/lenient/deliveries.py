@@ -16,10 +16,10 @@ from math import inf
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import Deliveries
-from kvstore.tasks.workflows.entries import is_event
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.journal import Journal, signal_slot
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.journal.entries import is_event
+from kvstore.tasks.workflows.journal.journal import Journal, signal_slot
 from kvstore.tasks.workflows.lenient.adoption import Adoption
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
 from kvstore.tasks.workflows.lenient.operations import operation_of

@@ -20,8 +20,8 @@ from collections.abc import Iterator
 from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.forecast import Forecast
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of

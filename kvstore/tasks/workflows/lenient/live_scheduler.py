@@ -11,14 +11,14 @@ from typing import Final, final
 from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import Suspension
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.entries import EFFECTS
+from kvstore.tasks.workflows.engine.replay import describe
 from kvstore.tasks.workflows.errors import RunStopped
-from kvstore.tasks.workflows.lenient.dry import evaluate_code
-from kvstore.tasks.workflows.lenient.dry_scheduler import DryScheduler, dry_copy, probe
+from kvstore.tasks.workflows.journal.entries import EFFECTS
+from kvstore.tasks.workflows.lenient.dry.evaluation import evaluate_code
+from kvstore.tasks.workflows.lenient.dry.scheduler import DryScheduler, dry_copy, probe
 from kvstore.tasks.workflows.lenient.forecast import Probe
 from kvstore.tasks.workflows.lenient.scheduler import LenientScheduler
 from kvstore.tasks.workflows.lenient.verdicts import find_divergence
-from kvstore.tasks.workflows.replay import describe
 
 log = Logger(__name__)
 

@@ -18,11 +18,11 @@ from math import inf
 from typing import cast
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.lenient.branches import LenientBranch
 from kvstore.tasks.workflows.lenient.records import Stamp, is_from_asyncio_sleep
 from kvstore.tasks.workflows.lenient.sites import Site
-from kvstore.tasks.workflows.replay import Operation
 
 
 @dataclass(eq=False, slots=True)

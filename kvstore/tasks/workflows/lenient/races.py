@@ -11,12 +11,12 @@ it fired. So the sign of a *reversed race* is that the function cancels an opera
 from typing import final
 
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.engine.replay import went_astray
 from kvstore.tasks.workflows.errors import RunStopped
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.records import Stamp
 from kvstore.tasks.workflows.lenient.unrecorded import Unrecorded
-from kvstore.tasks.workflows.replay import went_astray
 
 
 @final

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import LENIENT_STAMP, stamp_of
+from kvstore.tasks.workflows.journal.entries import LENIENT_STAMP, stamp_of
 
 
 class Stamp(NamedTuple):

@@ -17,8 +17,9 @@ from math import inf
 from typing import final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
-from kvstore.tasks.workflows.entries import EFFECTS, Kind
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.engine.replay import Replay
+from kvstore.tasks.workflows.journal.entries import EFFECTS, Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.additions import Additions, UnclaimedEffects
 from kvstore.tasks.workflows.lenient.branches import LenientBranch
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
@@ -26,7 +27,6 @@ from kvstore.tasks.workflows.lenient.position import Position
 from kvstore.tasks.workflows.lenient.races import Races
 from kvstore.tasks.workflows.lenient.records import backdating_of
 from kvstore.tasks.workflows.lenient.unrecorded import Unrecorded
-from kvstore.tasks.workflows.replay import Replay
 
 
 @final

@@ -14,24 +14,24 @@ from typing import Any, cast, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import leaves
-from kvstore.tasks.workflows.branches import Branch
-from kvstore.tasks.workflows.context import is_handling_error
-from kvstore.tasks.workflows.entries import PATCH_APPLIED, PATCH_SKIPPED, Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.errors import ContinueAsNew
-from kvstore.tasks.workflows.lenient.admission import Admission
+from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, PATCH_SKIPPED, Kind
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
-from kvstore.tasks.workflows.lenient.cancellation import Cancellation
+from kvstore.tasks.workflows.lenient.cancellation.admission import Admission
+from kvstore.tasks.workflows.lenient.cancellation.phases import Cancellation
+from kvstore.tasks.workflows.lenient.cancellation.unwinding import Unwinding
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
+from kvstore.tasks.workflows.lenient.dry.unknown import Unknown
+from kvstore.tasks.workflows.lenient.evidence import Evidence
 from kvstore.tasks.workflows.lenient.forecast import Forecast
 from kvstore.tasks.workflows.lenient.insertions import Insertions
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.stamping import Stamper
-from kvstore.tasks.workflows.lenient.stamps import Evidence
-from kvstore.tasks.workflows.lenient.unknown import Unknown
-from kvstore.tasks.workflows.lenient.unwinding import Unwinding
-from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.loop.branches import Branch
+from kvstore.tasks.workflows.loop.context import is_handling_error
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.store import DryStore
 

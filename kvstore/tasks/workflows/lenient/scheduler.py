@@ -18,18 +18,18 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from kvstore.tasks.workflows.deliveries import FIRST_EVENT
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.deliveries import FIRST_EVENT
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import describe, went_astray
+from kvstore.tasks.workflows.engine.scheduler import Scheduler
 from kvstore.tasks.workflows.errors import RunStopped
-from kvstore.tasks.workflows.lenient.cancellation import Phase
+from kvstore.tasks.workflows.lenient.cancellation.phases import Phase
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.forecast import Probe
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.lenient.sleeps import ChangedSleeps
-from kvstore.tasks.workflows.replay import describe, went_astray
-from kvstore.tasks.workflows.scheduler import Scheduler
 
 NO_ENTRY: Final = inf  # the next rank when nothing can be delivered
 

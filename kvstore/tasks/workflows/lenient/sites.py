@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.lenient.bytecode import Line, line_digest
-from kvstore.tasks.workflows.lines import shown_index, shown_line, user_frames
+from kvstore.tasks.workflows.loop.lines import shown_index, shown_line, user_frames
 
 _DIGEST_MIN: Final = 1  # in the journal, 0 means that a call has no digest
 _DIGEST_COUNT: Final = 2**32

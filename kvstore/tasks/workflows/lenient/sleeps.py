@@ -18,14 +18,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.engine.replay import identity_of
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.forecast import Probe
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.records import is_from_asyncio_sleep, line_of, names_its_branch
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.replay import identity_of
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ This stamp says: "Of my calls before the delivery of entry 2, only `mail` has no
 
 from typing import Final, final
 
-from kvstore.tasks.workflows.deliveries import Deliveries
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.records import Stamp
 from kvstore.tasks.workflows.lenient.replay import LenientReplay

@@ -10,7 +10,7 @@ by their `short_hash`.
 from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.records import Stamp
 

@@ -15,11 +15,11 @@ Error messages say that a diverging replay "went astray".
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.entries import EFFECTS
+from kvstore.tasks.workflows.engine.replay import describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.journal.entries import EFFECTS
 from kvstore.tasks.workflows.lenient.additions import reserves_name
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.replay import describe, unknown_patch, went_astray
 
 
 def find_divergence(replay: LenientReplay, *, is_complete: bool) -> Failure | None:

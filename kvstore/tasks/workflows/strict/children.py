@@ -3,8 +3,8 @@
 from contextvars import copy_context
 from typing import final
 
-from kvstore.tasks.workflows.actions import Actions
-from kvstore.tasks.workflows.entry_request import Action, EntryRequest
+from kvstore.tasks.workflows.engine.actions import Actions
+from kvstore.tasks.workflows.engine.entry_request import Action, EntryRequest
 
 
 @final

@@ -6,11 +6,11 @@ The fingerprint is a hash of the run's state. A replay must reach the same finge
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import Deliveries
-from kvstore.tasks.workflows.entries import INTERIM
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.replay import Operation, Replay
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation, Replay
+from kvstore.tasks.workflows.journal.entries import INTERIM
+from kvstore.tasks.workflows.journal.journal import Journal
 
 # Journals hold fingerprints, so the way to compute them must not change.
 _MODULUS: Final = 2**61 - 1

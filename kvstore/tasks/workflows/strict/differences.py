@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.branches import Branches
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.replay import Operation, describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.engine.replay import Operation, describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.loop.branches import Branches
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries
 from kvstore.tasks.workflows.strict.replay import END_OF_JOURNAL, StrictReplay
 

@@ -12,9 +12,9 @@ from math import inf
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import BEGINNINGS, PATCH_APPLIED, Kind
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.replay import Operation, Replay
+from kvstore.tasks.workflows.engine.replay import Operation, Replay
+from kvstore.tasks.workflows.journal.entries import BEGINNINGS, PATCH_APPLIED, Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.strict.resumption import Resumption
 from kvstore.tasks.workflows.strict.stamps import NO_FINGERPRINT, Stamp, has_stamp
 

@@ -15,8 +15,8 @@ its *compensation*. A call's *record* is its first entry, whose *stamp* says whe
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import BEGINNINGS, EFFECTS, Kind
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.entries import BEGINNINGS, EFFECTS, Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.strict.stamps import Stamp, has_stamp
 
 _ROOT_BRANCH: Final = 0  # a branch is an asyncio task of the run, and this is the id of the function's own

@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.context import is_handling_error
-from kvstore.tasks.workflows.entries import PATCH_APPLIED, PATCH_RETIRED, PATCH_SKIPPED, Kind
-from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.engine.replay import Operation
+from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, PATCH_RETIRED, PATCH_SKIPPED, Kind
+from kvstore.tasks.workflows.loop.context import is_handling_error
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.strict.children import ChildCanceller
 from kvstore.tasks.workflows.strict.deliveries import StrictDeliveries

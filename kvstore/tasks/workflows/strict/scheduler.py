@@ -8,12 +8,12 @@ no effect. A *branch* is one of the run's asyncio tasks, and `root` is the branc
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.workflows.deliveries import FIRST_EVENT
-from kvstore.tasks.workflows.entries import NOTE, Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.deliveries import FIRST_EVENT
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.scheduler import Scheduler
 from kvstore.tasks.workflows.errors import RunStopped
-from kvstore.tasks.workflows.scheduler import Scheduler
-from kvstore.tasks.workflows.spinning import SPIN_SECONDS
+from kvstore.tasks.workflows.journal.entries import NOTE, Kind
+from kvstore.tasks.workflows.loop.spinning import SPIN_SECONDS
 from kvstore.tasks.workflows.strict.cancellation import (
     deliver_cancellation,
     must_cancel_children,

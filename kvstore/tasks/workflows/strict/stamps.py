@@ -7,7 +7,7 @@ of which call has received which entry, and of the calls that are waiting. A sta
 from typing import Final, NamedTuple
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import STRICT_STAMP, stamp_of
+from kvstore.tasks.workflows.journal.entries import STRICT_STAMP, stamp_of
 
 NO_FINGERPRINT: Final = 0
 

@@ -7,9 +7,9 @@ made, but not which of them were waiting at the same time. That is enough only i
 
 from typing import final
 
-from kvstore.tasks.workflows.deliveries import Deliveries
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 
 
 @final

@@ -185,7 +185,7 @@ async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(histo
             with suppress(Exception):
                 await wf.step(history.do, number, 1)
 
-    monkeypatch.setattr("kvstore.tasks.workflows.lenient.admission.REFUSALS_MAX", 200)
+    monkeypatch.setattr("kvstore.tasks.workflows.lenient.cancellation.admission.REFUSALS_MAX", 200)
     history.cancel_at = 2.5
     assert "keeps catching Cancelled" in await history.finish(main)
 

@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 
 from kvstore.tasks import TaskCancelled, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.workflows.entries import Kind
 from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.journal.entries import Kind
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.histories import in_virtual_time
 from tests.kvstore.tasks.workflows.support import SECONDS, count, counted
@@ -73,7 +73,7 @@ async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict
 @both_modes
 @pytest.mark.parametrize("shape", ["continues", "continues in tasks", "polls", "polls with tasks"])
 async def test_no_internal_exception_is_logged(app, strict, shape, caplog, monkeypatch):
-    monkeypatch.setattr("kvstore.tasks.workflows.spinning.BUSY_ROUNDS", 2)
+    monkeypatch.setattr("kvstore.tasks.workflows.loop.spinning.BUSY_ROUNDS", 2)
     gc.collect()  # the failed tasks of earlier tests are logged when they are freed
     caplog.clear()
     begun = threading.Event()

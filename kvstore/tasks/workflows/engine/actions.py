@@ -12,8 +12,8 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final, final
 
-from kvstore.tasks.workflows.context import active, switch_attempt_context
-from kvstore.tasks.workflows.entry_request import Action, EntryRequest
+from kvstore.tasks.workflows.engine.entry_request import Action, EntryRequest
+from kvstore.tasks.workflows.loop.context import active, switch_attempt_context
 
 # The maximum number of steps that a run has in progress at once. Further steps wait for their turn.
 ACTIONS_MAX: Final = 100

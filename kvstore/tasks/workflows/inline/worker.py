@@ -12,10 +12,10 @@ from kvstore.tasks import Attempt
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Failure, Outcome, Success
 from kvstore.tasks.connections import in_inline_run
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.inline_client import CrashPlan, InlineClient
-from kvstore.tasks.workflows.inline_cluster import InlineCluster
-from kvstore.tasks.workflows.inline_keys import warn_not_simulated
+from kvstore.tasks.workflows.inline.client import CrashPlan, InlineClient
+from kvstore.tasks.workflows.inline.cluster import InlineCluster
+from kvstore.tasks.workflows.inline.keys import warn_not_simulated
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.store import ignore_progress
 
 

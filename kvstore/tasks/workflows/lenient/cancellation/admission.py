@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Final, final
 
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.lenient.cancellation import Cancellation
+from kvstore.tasks.workflows.lenient.cancellation.phases import Cancellation
+from kvstore.tasks.workflows.lenient.cancellation.repetitions import Repetitions
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
-from kvstore.tasks.workflows.lenient.repetitions import Repetitions
 
 REFUSALS_MAX: Final = 10_000  # a branch that catches `Cancelled` this often would never stop
 
@@ -70,6 +70,7 @@ class Admission:
 def _is_work_of_unaware_branch(operation: LenientOperation) -> bool:
     if operation.branch.has_seen_cancel or operation.has_record:
         return False
+    if operation.is_handling_error:
+        return False
     is_cleanup_step = operation.has_effect and operation.site.is_cleanup  # such as a step in a `finally` block
-    is_cleanup = operation.is_handling_error or is_cleanup_step
-    return not is_cleanup
+    return not is_cleanup_step

@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from typing import Final
 
-from kvstore.tasks.workflows.actions import Actions
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.loop import RunLoop
+from kvstore.tasks.workflows.engine.actions import Actions
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.loop.event_loop import RunLoop
 
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
 CLOSE_ROUNDS: Final = 100  # how often to cancel a function that catches the cancellation and waits again

@@ -13,9 +13,9 @@ from typing import final
 
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Checkpoint, JournalEntry, Task, TaskJournalResponse
-from kvstore.tasks.workflows.entries import INTERIM, NOTE, Kind, is_event
-from kvstore.tasks.workflows.journal_index import JournalIndex, Past
-from kvstore.tasks.workflows.rewinds import Rewinds
+from kvstore.tasks.workflows.journal.entries import INTERIM, NOTE, Kind, is_event
+from kvstore.tasks.workflows.journal.index import JournalIndex, Past
+from kvstore.tasks.workflows.journal.rewinds import Rewinds
 from kvstore.tasks.workflows.store import Store
 
 

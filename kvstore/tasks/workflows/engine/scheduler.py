@@ -18,10 +18,10 @@ from typing import Final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.actions import ACTIONS_MAX
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.actions import ACTIONS_MAX
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
 from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run
 
 DELIVERIES_MAX: Final = 200  # a replay yields to the worker's event loop after this many entries

@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, final
 
-from kvstore.tasks.workflows.io_guard import IoGuard
+from kvstore.tasks.workflows.loop.io_guard import IoGuard
 
 
 class WorkflowLoop(Protocol):

@@ -19,10 +19,10 @@ from typing import Generic, TypeVar
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.branches import Branch
-from kvstore.tasks.workflows.entries import PATCH_APPLIED, Kind
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.entries import PATCH_APPLIED, Kind
+from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.loop.branches import Branch
 
 
 @dataclass(eq=False, slots=True)

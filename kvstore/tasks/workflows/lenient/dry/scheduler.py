@@ -13,7 +13,7 @@ from typing import Final, final
 from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
-from kvstore.tasks.workflows.lenient.dry import Finding
+from kvstore.tasks.workflows.lenient.dry.evaluation import Finding
 from kvstore.tasks.workflows.lenient.forecast import Probe
 from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.lenient.scheduler import LenientScheduler

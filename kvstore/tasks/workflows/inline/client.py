@@ -12,9 +12,9 @@ from kvstore.common.transactions import txn_of
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import RangeResponse
 from kvstore.tasks.inline import fake_revision
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.inline_cluster import InlineCluster
-from kvstore.tasks.workflows.inline_keys import warn_not_simulated
+from kvstore.tasks.workflows.inline.cluster import InlineCluster
+from kvstore.tasks.workflows.inline.keys import warn_not_simulated
+from kvstore.tasks.workflows.journal.entries import Kind
 
 
 @dataclass(slots=True)

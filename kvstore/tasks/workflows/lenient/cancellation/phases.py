@@ -15,15 +15,15 @@ from math import inf
 from typing import Final, final
 
 from kvstore.client.logs import Logger, log_once
-from kvstore.tasks.workflows.causes import Causes
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.causes import Causes
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation
 from kvstore.tasks.workflows.errors import Cancelled
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
-from kvstore.tasks.workflows.replay import Operation
 
 log = Logger(__name__)
 

@@ -17,8 +17,8 @@ from typing import cast, final
 
 from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
-from kvstore.tasks.workflows.lenient.cancellation import Cancellation
-from kvstore.tasks.workflows.loop import RunLoop
+from kvstore.tasks.workflows.lenient.cancellation.phases import Cancellation
+from kvstore.tasks.workflows.loop.event_loop import RunLoop
 
 
 @final

@@ -22,15 +22,15 @@ from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.signature import Signature
-from kvstore.tasks.workflows.causes import ReturnedStep
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.causes import ReturnedStep
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation
+from kvstore.tasks.workflows.engine.step_function import call_step_function
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.run import Run
-from kvstore.tasks.workflows.step_function import call_step_function
 
 log = Logger(__name__)
 

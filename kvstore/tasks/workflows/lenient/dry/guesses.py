@@ -14,11 +14,11 @@ from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.engine.replay import identity_of
+from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.verdicts import divergence_failure
-from kvstore.tasks.workflows.replay import identity_of
 
 
 @final

@@ -16,7 +16,7 @@ from typing import Final, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
-from kvstore.tasks.workflows.entries import BEGINNINGS, INTERIM, Kind
+from kvstore.tasks.workflows.journal.entries import BEGINNINGS, INTERIM, Kind
 
 ROUNDING_MS: Final = 2  # the error of a start time, which is computed from two rounded times
 

@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
-from kvstore.tasks.workflows.branches import Branch, Branches
-from kvstore.tasks.workflows.client_proxy import ClientProxy
-from kvstore.tasks.workflows.context import branch_context
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew
-from kvstore.tasks.workflows.io_guard import IoGuard, refuse_io_methods
-from kvstore.tasks.workflows.ordering import OrderedLoop
+from kvstore.tasks.workflows.loop.branches import Branch, Branches
+from kvstore.tasks.workflows.loop.client_proxy import ClientProxy
+from kvstore.tasks.workflows.loop.context import branch_context
+from kvstore.tasks.workflows.loop.io_guard import IoGuard, refuse_io_methods
+from kvstore.tasks.workflows.loop.ordering import OrderedLoop
 
 log = Logger(__name__)
 

@@ -10,8 +10,8 @@ from typing import Any
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysOp
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.inline_keys import InlineKeys, warn_not_simulated
+from kvstore.tasks.workflows.inline.keys import InlineKeys, warn_not_simulated
+from kvstore.tasks.workflows.journal.entries import Kind
 
 
 @dataclass(slots=True)

@@ -12,11 +12,11 @@ from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt
-from kvstore.tasks.workflows.entries import Kind
+from kvstore.tasks.workflows.engine.suspending import suspended_outcome
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.run import Run
-from kvstore.tasks.workflows.suspending import suspended_outcome
 
 log = Logger(__name__)
 

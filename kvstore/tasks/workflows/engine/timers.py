@@ -12,10 +12,10 @@ from typing import Any, Protocol
 
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Operation
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 
 
 class TimedRun(Protocol):

@@ -16,9 +16,9 @@ Positions are entry numbers. The `cursor` is the newest delivered entry, and `ca
 from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.deliveries import Deliveries
-from kvstore.tasks.workflows.entries import NOTE, Kind
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.engine.deliveries import Deliveries
+from kvstore.tasks.workflows.journal.entries import NOTE, Kind
+from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
 from kvstore.tasks.workflows.lenient.records import Stamp
 from kvstore.tasks.workflows.lenient.replay import LenientReplay

@@ -13,11 +13,11 @@ from types import FrameType
 from typing import Any, Final, cast
 
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.context import branch_context, switch_attempt_context
-from kvstore.tasks.workflows.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
 from kvstore.tasks.workflows.errors import io_failure
 from kvstore.tasks.workflows.identity import short_digest
-from kvstore.tasks.workflows.lines import shown_line, user_frames
+from kvstore.tasks.workflows.loop.context import branch_context, switch_attempt_context
+from kvstore.tasks.workflows.loop.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
+from kvstore.tasks.workflows.loop.lines import shown_line, user_frames
 
 _SERIAL_BITS: Final = 12  # leaves room for 4096 branches between the first serials of two runs
 

@@ -7,7 +7,7 @@ and the first of them is the operation's *record*. A *branch* is an asyncio task
 from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import BEGINNINGS, Kind
+from kvstore.tasks.workflows.journal.entries import BEGINNINGS, Kind
 
 
 @final

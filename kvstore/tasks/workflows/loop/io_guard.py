@@ -13,9 +13,9 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar, final
 
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.branches import Branches
 from kvstore.tasks.workflows.errors import UNDECIDED, io_failure
-from kvstore.tasks.workflows.journal import Journal
+from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.loop.branches import Branches
 
 LoopT = TypeVar("LoopT", bound=type)
 

@@ -10,9 +10,9 @@ from contextvars import copy_context
 from typing import Any, TypeAlias, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind
-from kvstore.tasks.workflows.journal import signal_slot
-from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.engine.replay import Operation
+from kvstore.tasks.workflows.journal.entries import Kind
+from kvstore.tasks.workflows.journal.journal import signal_slot
 
 Action: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
 

@@ -15,10 +15,10 @@ from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.entries import Kind, is_event
-from kvstore.tasks.workflows.entry_request import EntryRequest
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.replay import Replay
+from kvstore.tasks.workflows.engine.entry_request import EntryRequest
+from kvstore.tasks.workflows.engine.replay import Replay
+from kvstore.tasks.workflows.journal.entries import Kind, is_event
+from kvstore.tasks.workflows.journal.journal import Journal
 
 FIRST_EVENT: Final = 0  # no event has a lower number, so `events_blocked_from=FIRST_EVENT` blocks them all
 

@@ -17,8 +17,8 @@ from typing import NamedTuple, Protocol
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.journal import Journal
-from kvstore.tasks.workflows.lenient.guesses import Guesses
+from kvstore.tasks.workflows.journal.journal import Journal
+from kvstore.tasks.workflows.lenient.dry.guesses import Guesses
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 

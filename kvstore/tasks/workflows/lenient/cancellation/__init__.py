@@ -1,0 +1,1 @@
+"""How a run without `strict=True` is cancelled. Start at phases.py."""
