@@ -138,7 +138,9 @@ class SubscriptionSession(Session):
                 if not is_blocked:
                     self._ping.send(handler_loop)
                 elif connect is not None and self._should_renew(ttl):
-                    second_client = second_client or await stack.enter_async_context(connect())
+                    if second_client is None:
+                        connected: LeaseCalls = await stack.enter_async_context(connect())
+                        second_client = connected
                     await self._renew(second_client, ttl)
                 await asyncio.sleep(min(ttl / PINGS_PER_TTL, PING_SECONDS_MAX))
 

@@ -102,7 +102,8 @@ def _prefer_registered(function: TaskFunction[..., Any], task_name: str) -> Task
     """Return the app's task of this name if there is one, since a function can be registered under several names."""
     if not function.app:
         return function
-    return function.app.functions.get(task_name, function)
+    registered: TaskFunction[..., Any] = function.app.functions.get(task_name, function)
+    return registered
 
 
 def _find_in_apps(modules: Sequence[ModuleType], task_name: str) -> TaskFunction[..., Any] | None:
