@@ -50,7 +50,7 @@ class DestinationChecks:
         if main.identity is not None:
             if self._joins_shared_log():
                 # Record that the folder is in use, so that an empty folder is never accepted in its place.
-                await self._retrier.retry(partial(in_daemon_thread, main.identity.expect))
+                await self._retrier.retry(partial(in_daemon_thread, main.identity.note_in_use))
             self._tasks.start(_watch_folder(main.identity))
         if first_copy is not main and first_copy.identity is not None:
             self._tasks.start(_watch_folder(first_copy.identity))
