@@ -10,14 +10,13 @@ from typing import Any
 import yaml
 
 from tests.chart.pod import DEFAULT, ROOT, read
-from tests.chart.steps import shell
+from tests.chart.steps import JOB_RESOURCES, shell
 from tests.compat.suites.kubernetes import Api
 from tests.docs.pages import blocks
 from tests.support.waiting import wait_for
 
 QUOTA = "requests.cpu=4,requests.memory=4Gi,limits.memory=16Gi"  # for five members and the jobs
-JOB_RESOURCES = "--set jobResources.requests.cpu=100m,jobResources.limits.memory=2Gi"
-RENDER = f"helm template kvstore ~/kvstore/deploy/chart {JOB_RESOURCES}"
+RENDER = "helm template kvstore ~/kvstore/deploy/chart"
 RESTORE = "--set replicas=1,restore=backup.db"
 
 
@@ -35,7 +34,7 @@ def check_admission(api: Api) -> str:
     shell(f"kubectl create serviceaccount {yaml.safe_load(example)['serviceAccountName']}")
 
     admitted = 0
-    for options in ("", RESTORE, f"-f {values}", f"-f {values} {RESTORE}"):
+    for options in (JOB_RESOURCES, f"{JOB_RESOURCES} {RESTORE}", f"-f {values}", f"-f {values} {RESTORE}"):
         shell(f"{RENDER} {options} | kubectl create --dry-run=server --warnings-as-errors -f -")
         for spec in _pod_specs(options):
             status, response = _submit(api, spec)
@@ -43,13 +42,12 @@ def check_admission(api: Api) -> str:
             admitted += 1
 
     _check_rules_are_enforced(api)
-    shell("kubectl delete quota compute")  # later steps install the defaults, whose jobs have no resources
     return f"{admitted} pods admitted; refused without resources, and without a security context"
 
 
 def _check_rules_are_enforced(api: Api) -> None:
     for field, reason in (("resources", "failed quota"), ("securityContext", "violates PodSecurity")):
-        for spec in _pod_specs(""):
+        for spec in _pod_specs(JOB_RESOURCES):
             del spec["containers"][0][field]
             status, response = _submit(api, spec)
             assert status == 403, response

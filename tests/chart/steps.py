@@ -19,6 +19,8 @@ from tests.support.waiting import wait_for
 
 SERVICE = "kvstore.default.svc:2379"
 UPGRADE = "helm upgrade kvstore ~/kvstore/deploy/chart --reuse-values"
+# The namespace's ResourceQuota refuses jobs without resources. An omitted memory request would be as high as the limit.
+JOB_RESOURCES = "--set jobResources.requests.cpu=100m,jobResources.requests.memory=256Mi,jobResources.limits.memory=2Gi"
 TIMEOUT_SECONDS = 180
 
 
@@ -33,6 +35,12 @@ def shell(command: str, succeeds: bool = True) -> str:
 def paste(section: str, file: str = "") -> str:
     """Run a block of the manual, with `file` in place of the example's backup."""
     return shell(re.sub(r"(?<=^file=)\S+", file, page_blocks()[f"kubernetes#{section}"]))
+
+
+def install_chart() -> None:
+    """Run the manual's `helm install` with resources for the jobs. Upgrades and rollbacks keep them."""
+    command = page_blocks()["kubernetes#install:2"].strip()
+    shell(f"{command} {JOB_RESOURCES}")
 
 
 class Writer:
@@ -87,7 +95,7 @@ class Release:
 
     def install(self) -> str:
         """install --wait"""
-        paste("install:2")
+        install_chart()
         claim = read(self._api, f"{DEFAULT}/persistentvolumeclaims/kvstore-backup")["status"]
         assert claim["phase"] == "Bound", claim
         assert "is not a setting" not in self._nodes.logs["kvstore-0"].read_text()
@@ -159,7 +167,7 @@ class Release:
         wait_for(lambda: not self._pods(), "the members' pods are gone", TIMEOUT_SECONDS)
         claims = shell("kubectl get pvc -o name").replace("persistentvolumeclaim/", "").split()
         assert claims == ["data-kvstore-0", "data-kvstore-1", "data-kvstore-2", "kvstore-backup"], claims
-        paste("install:2")
+        install_chart()
         return f"{len(claims)} claims kept, {self._voters(3)}"
 
     def delete_backup(self) -> str:
