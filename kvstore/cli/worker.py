@@ -98,23 +98,28 @@ def worker(
 
     if reload and until_empty:
         raise typer.BadParameter("--reload and --until-empty cannot be combined")
-    module, _, variable = app.partition(":")
-    set_up_log = partial(worker_log.set_up, log_level, module.partition(".")[0])
+
+    module, variable = _split_location(app)
+    package, _, _ = module.partition(".")
+    set_up_log = partial(worker_log.set_up, log_level, package)  # each child process also calls this
     set_up_log()
-    log_configuration = worker_log_fast.current_configuration()
+    logging_before_import = worker_log_fast.current_configuration()
+
     # Keep a task function that cancels `asyncio.all_tasks()` from cancelling the worker itself.
     worker_tasks.isolate()
     # The threshold is set before the app is imported, so that the app can override it.
     gc.set_threshold(GC_THRESHOLD)
 
     if reload:
-        sources = Sources(["-P", "-m", "kvstore", *sys.argv[1:]])
+        python_arguments = ["-P", "-m", "kvstore", *sys.argv[1:]]
+        sources = Sources(python_arguments)  # watches the app's files, and restarts Python with these arguments
         application = sources.restart_on_error(partial(find_app, app))
     else:
         sources = None
         application = find_app(app)
+
+    # The app may disable kvstore's loggers when it is imported, and again in its hooks.
     worker_log.reenable_loggers()
-    # The app's hooks may disable kvstore's loggers, so enable the loggers once more after the hooks have run.
     application.around_worker(worker_log.reenable_loggers)
     if endpoints:
         application.endpoints = endpoints
@@ -129,8 +134,8 @@ def worker(
         max_tasks_per_child=max_tasks_per_child,
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,
-        entry_point=partial(import_app, module, variable or "app"),
-        task_logger=worker_log_fast.fast_logger(log_configuration),
+        entry_point=partial(import_app, module, variable),
+        task_logger=worker_log_fast.fast_logger(logging_before_import),
         until_empty=until_empty,
         sync_schedules=sync_schedules,
         metrics_address=metrics_address,
@@ -138,12 +143,17 @@ def worker(
     raise typer.Exit(worker_process.run(task_worker, sources))
 
 
+def _split_location(location: str) -> tuple[str, str]:
+    """Split MODULE:APP into the names of the module and the variable."""
+    module, _, variable = location.partition(":")
+    return module, variable or "app"
+
+
 def find_app(location: str) -> "App":
     """Import and return the app named by MODULE:APP. Raises BadParameter if there is no such app."""
     from kvstore.tasks import App
 
-    module, _, name = location.partition(":")
-    name = name or "app"
+    module, name = _split_location(location)
     sys.path.insert(0, os.getcwd())
     try:
         app: Any = getattr(importlib.import_module(module), name, None)
@@ -155,6 +165,7 @@ def find_app(location: str) -> "App":
         raise typer.BadParameter(
             f"there is no module {module} in {os.getcwd()} or among the installed packages"
         ) from None
+
     if app is None:
         raise typer.BadParameter(f"{module} has no {name}")
     if not isinstance(app, App):

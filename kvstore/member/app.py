@@ -92,7 +92,7 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
 
             await force_new_cluster(config)
 
-        ready_once = cache(ready)
+        ready_once = cache(ready)  # only the first call reaches `ready`, whether before or after a repair
         needs_repair = await _open_serve_and_close(config, stopping, ready_once, die)
         while needs_repair:
             # Opening the member again replaces its corrupt state.

@@ -1,6 +1,11 @@
 """The settings of the audit stream.
 
-The audit policy is a list of rules. The first rule that matches a request decides whether the request is logged.
+The audit policy is a list of rules. The first rule that matches a request decides whether the request is logged. This
+policy logs all writes except those under cache/:
+
+    rules:
+      - {prefixes: [cache/], log: false}
+      - {kinds: [write]}
 """
 
 from dataclasses import dataclass
@@ -10,6 +15,7 @@ from typing import Final
 from kvstore.settings.values import SettingsError, Values
 
 KINDS: Final = ("login", "denied", "write", "read", "status")
+_RULE_KEYS: Final = frozenset({"kinds", "users", "prefixes", "log"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,18 +95,14 @@ def _read_rules(policy: Path) -> tuple[AuditRule, ...]:
     if set(document) != {"rules"} or not isinstance(rules, list):
         raise SettingsError(f"--audit-policy-file: {policy} must contain a list named `rules`, and nothing else")
     where = f"--audit-policy-file: {policy}: rule"
-    return tuple(_rule(rule, f"{where} {number}") for number, rule in enumerate(rules, 1))
+    return tuple(_parse_rule(rule, f"{where} {number}") for number, rule in enumerate(rules, 1))
 
 
-def _rule(rule: object, where: str) -> AuditRule:
-    if not isinstance(rule, dict) or not set(rule) <= {"kinds", "users", "prefixes", "log"}:
+def _parse_rule(rule: object, where: str) -> AuditRule:
+    if not isinstance(rule, dict) or not _RULE_KEYS.issuperset(rule):
         raise SettingsError(f"{where} must be a mapping with only the keys kinds, users, prefixes and log")
     for name, value in rule.items():
-        if name == "log":
-            if not isinstance(value, bool):
-                raise SettingsError(f"{where}: log must be true or false")
-        elif not _is_list_of_names(value):
-            raise SettingsError(f"{where}: {name} must be a list of one or more strings that are not empty")
+        _check_type(name, value, where)
     if unknown := set(rule.get("kinds", ())) - set(KINDS):
         raise SettingsError(f"{where}: {min(unknown)!r} is not a kind; the kinds are {', '.join(KINDS)}")
 
@@ -110,6 +112,14 @@ def _rule(rule: object, where: str) -> AuditRule:
         prefixes=tuple(prefix.encode(errors="replace") for prefix in rule.get("prefixes", ())),
         log=rule.get("log", True),
     )
+
+
+def _check_type(name: str, value: object, where: str) -> None:
+    if name == "log":
+        if not isinstance(value, bool):
+            raise SettingsError(f"{where}: log must be true or false")
+    elif not _is_list_of_names(value):
+        raise SettingsError(f"{where}: {name} must be a list of one or more strings that are not empty")
 
 
 def _is_list_of_names(value: object) -> bool:

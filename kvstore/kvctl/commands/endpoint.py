@@ -10,7 +10,7 @@ import typer
 
 from kvstore.client.errors import ClientError, PermissionDenied
 from kvstore.client.types import HashKv, Status
-from kvstore.kvctl.commands.destination import shipping_text
+from kvstore.kvctl.commands.backup.destination import shipping_text
 from kvstore.kvctl.endpoints import UNPUBLISHED, Cluster, all_targets, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import duration, present, quote, size, write, write_fields

@@ -6,16 +6,15 @@ an argument. The annotation `NoTable` is a `Session` that refuses `-w table`.
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from kvstore.client.types import DeleteResult, GetResult, KeyValue, WatchResponse
-from kvstore.common.key_ranges import range_bounds
 from kvstore.kvctl import printers
 from kvstore.kvctl.arguments import (
     ORDERS,
@@ -41,8 +40,6 @@ from kvstore.settings.values import seconds
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-
-_OPEN_END: Final = b"\0"  # in etcd's API, the end of a range that has no upper bound
 
 WATCH_PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
     WriteOut.SIMPLE: printers.watch_simple,
@@ -83,6 +80,7 @@ async def put(
         raise usage("put: give either a value or --ignore-value")
     if keep_ttl and ttl is not None:
         raise usage("put: give either --ttl or --keep-ttl")
+
     lease_number = lease_id(lease)  # 0 means no lease
     ttl_seconds = parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
@@ -151,17 +149,24 @@ async def get(
         raise usage(f"get: --sort-by {sort_by}: must be CREATE, KEY, MODIFY, VALUE or VERSION")
     if order.lower() not in ORDERS:
         raise usage(f"get: --order {order}: must be ASCEND or DESCEND")
+
     staleness = seconds(max_staleness, "get: --max-staleness")
     if staleness and consistency is Consistency.SERIALIZABLE:
         raise usage("get: --consistency=s accepts data of any age; omit either --max-staleness or --consistency")
     if print_value_only and session.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
+
     first_key, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
     is_unsorted_range = end is not None and not sort_by and not order
     if only_readable and not is_unsorted_range:
         raise usage("get: --only-readable needs a range of keys, and cannot be sorted")
 
-    read = partial(_get_readable, session.client) if only_readable else session.client.get
+    read: Callable[..., Awaitable[GetResult]] = session.client.get
+    if only_readable:
+        from kvstore.kvctl.readable import get_readable
+
+        read = partial(get_readable, session.client)
+
     result = await read(
         first_key,
         end,
@@ -187,39 +192,6 @@ def _print_keys(session: Session, result: GetResult, count_only: bool, print_val
             write(kv.value)
     else:
         write_result(result, session.write_out)
-
-
-async def _get_readable(
-    client: "Client", key: bytes, end: bytes | None, *, revision: int, limit: int, **options: Any
-) -> GetResult:
-    """Read the parts of a range that the user may read, all at one revision."""
-    first_part, *other_parts = await _readable_parts(client, key, end)
-    result = await client.get(*first_part, revision=revision, limit=limit, **options)
-    # If no revision was requested, read the other parts at the revision at which the first part was read.
-    revision = revision or result.header.revision
-    for part in other_parts:
-        part_result = await client.get(*part, revision=revision, limit=limit, **options)
-        kvs = result.kvs + part_result.kvs
-        has_more = result.more or part_result.more
-        if limit > 0 and len(kvs) > limit:
-            kvs = kvs[:limit]
-            has_more = True
-        result = GetResult(result.header, kvs, has_more, result.count + part_result.count)
-    return result
-
-
-async def _readable_parts(client: "Client", key: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
-    """Fetch the user's permissions, and return the (first key, end) of each readable part of the range."""
-    from kvstore.auth.ranges import Ranges
-
-    access = await client.auth.access()
-    readable = Ranges([range_bounds(*permitted) for permitted in access.readable])
-    requested = range_bounds(key, end or b"")  # the interval [low, high), where a `high` of None is unbounded
-    parts = list(readable.within(*requested))
-    if not parts:
-        # Nothing is readable. Request the whole range, so that the user gets the member's permission error.
-        return [(key, end)]
-    return [(low, high or _OPEN_END) for low, high in parts]
 
 
 async def del_(
@@ -250,6 +222,7 @@ async def del_(
     """
     if chunk_size and idempotency_key is not None:
         raise usage("del: --chunk-size makes several writes, so it cannot have an --idempotency-key")
+
     first_key, end = key_and_range("del", key, range_end, range_end_option, prefix, from_key)
     if chunk_size and end is not None:
         result = await _delete_in_chunks(session.client, first_key, end, chunk_size, prev_kv)
@@ -302,6 +275,7 @@ async def txn(
         lines: Iterator[str] = iter(file.read_text(errors="surrogateescape").splitlines())
     else:
         lines = stdin_lines(prompt=interactive or sys.stdin.isatty())
+
     comparisons, then, otherwise = parse(lines)
     result = await session.client.txn(comparisons, then, otherwise, idempotency_key=idempotency_key)
     write_result(result, session.write_out)

@@ -180,6 +180,7 @@ async def subscription_set(
         raise usage("subscription set: give either --retries or --unlimited-retries")
     if from_ and only_new:
         raise usage("subscription set: give either --from or --only-new")
+
     start: dict[str, Any] = from_arguments(from_)
     try:
         await session.client.set_subscription(
@@ -219,8 +220,7 @@ async def subscription_dead_letters(
     """
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
-    # With `if_state`, a message is dismissed only if it is still a dead letter. If the cluster's feature level is too
-    # low for such a condition, `if_state` is "", and the message's task is cancelled instead.
+
     if_state = await dead_letter_condition(session.client) if discard else ""
     skipped: Counter[str] = Counter()  # the number of refused retries, by reason
     async for letter in session.client.dead_letters(name, *(ids or ())):
@@ -230,12 +230,18 @@ async def subscription_dead_letters(
                 await session.client.tasks.retry(letter.id)
             except PreconditionFailed as error:
                 skipped[error.message] += 1
-        elif discard and if_state:
-            await session.client.tasks.dismiss(letter.id, if_state=if_state)
         elif discard:
-            await session.client.tasks.cancel(letter.id)
+            await _discard(session, letter, if_state)
+
     if skipped:
         raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
+
+
+async def _discard(session: Session, letter: "DeadLetter", if_state: str) -> None:
+    if if_state:  # the member dismisses the message only if it is still a dead letter
+        await session.client.tasks.dismiss(letter.id, if_state=if_state)
+    else:  # the cluster's feature level is too low for such a condition
+        await session.client.tasks.cancel(letter.id)
 
 
 def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:

@@ -11,7 +11,7 @@ from kvstore.common.durations import parse_duration
 from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import from_arguments, iso_time, point_option
-from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
+from kvstore.kvctl.commands.access.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of
 from kvstore.kvctl.session import SimpleOrJson

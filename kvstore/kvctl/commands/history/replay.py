@@ -1,14 +1,14 @@
 """`kvctl history replay` and `verify`: rebuild the store from its changes, and compare the result with the members."""
 
-import hashlib
 import tempfile
-import warnings
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvstore.kvctl.changes import at_arguments, point_option, revision_text
+from kvstore.kvctl.commands.history.comparison import MemberComparison
 from kvstore.kvctl.commands.history.replica import Digest, Replica, new_replica, row_of
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
@@ -17,26 +17,6 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
     from kvstore.client import PastKeys
-
-
-_WINDOW_REVISIONS: Final = 20_000  # revisions per digest request
-_EMPTY_DIGEST: Final = hashlib.sha256().digest()  # the digest of revisions without any change
-
-
-class _Window(NamedTuple):
-    """The revisions from `first` to `last`, with each member's digest of their changes."""
-
-    first: int
-    last: int
-    digests: list[bytes]
-
-    @property
-    def members_differ(self) -> bool:
-        return len(set(self.digests)) > 1
-
-    @property
-    def is_empty(self) -> bool:
-        return set(self.digests) == {_EMPTY_DIGEST}
 
 
 async def history_replay(
@@ -134,69 +114,11 @@ async def _first_differing_key(state: "PastKeys", replica: Replica) -> bytes:
 
 
 async def _compare_members(session: Session, last_revision: int) -> int:
-    """Check that all members have the same changes up to `last_revision`, and return the number of members.
-
-    The members hash one window of revisions at a time. A restore with --bump-revision may have skipped a billion
-    revisions, which would take 50,000 windows. So the window doubles each time that it was empty, and returns to its
-    normal size once it has changes. Raises Failure if a member does not respond or its changes differ.
-    """
+    """Return the number of members. Raises Failure unless all have the same changes up to `last_revision`."""
     urls = await targets(session, cluster=True)
-    retention = await session.client.history_retention()
-    first = retention.first_revision
-    size = _WINDOW_REVISIONS
-    while first <= last_revision:
-        last = min(first + size - 1, last_revision)
-        if size > _WINDOW_REVISIONS:
-            last = await _trim_enlarged_window(session, first, last, all_keys_retained_from=retention.whole_revision)
-        window = await _read_window(session, urls, first, last)
-
-        narrowed = await _narrow_to_first_difference(session, urls, window)
-        if narrowed.members_differ:
-            raise _difference_failure(urls, narrowed)
-
-        first = narrowed.last + 1
-        size = 2 * size if window.is_empty else _WINDOW_REVISIONS
+    comparison = MemberComparison(session.client, urls, fetch_digests=partial(_digests, session, urls))
+    await comparison.check_up_to(last_revision)
     return len(urls)
-
-
-async def _trim_enlarged_window(session: Session, first: int, last: int, *, all_keys_retained_from: int) -> int:
-    """Return where the window must end so that it has no more changes than one request can hash."""
-    search_from = max(first, all_keys_retained_from)  # a query for all keys cannot start where some are pruned
-    next_revision = await _next_changed_revision(session, search_from)
-    if next_revision is None:
-        return last
-    return min(last, next_revision + _WINDOW_REVISIONS)
-
-
-async def _next_changed_revision(session: Session, start: int) -> int | None:
-    """Return the first revision from `start` on that has a change, or None if there is none."""
-    with warnings.catch_warnings(action="ignore", category=UserWarning):  # the client warns if `start` was skipped
-        changes = [change async for change in session.client.history(from_revision=start, limit=1)]
-    return changes[0].revision if changes else None
-
-
-async def _narrow_to_first_difference(session: Session, urls: tuple[str, ...], window: _Window) -> _Window:
-    """Halve the window until it has a single revision, or until the members agree on it.
-
-    They can agree on both halves of a window that differed, if pruning or an erasure had not yet reached all of them.
-    """
-    while window.members_differ and window.first < window.last:
-        middle = (window.first + window.last) // 2
-        first_half = await _read_window(session, urls, window.first, middle)
-        if first_half.members_differ:
-            window = first_half
-        else:
-            window = await _read_window(session, urls, middle + 1, window.last)
-    return window
-
-
-def _difference_failure(urls: tuple[str, ...], window: _Window) -> Failure:
-    members = ", ".join(f"{url} {digest.hex()[:8]}" for url, digest in zip(urls, window.digests, strict=True))
-    return Failure(f"the members have different changes in revision {window.first}: {members}")
-
-
-async def _read_window(session: Session, urls: tuple[str, ...], first: int, last: int) -> _Window:
-    return _Window(first, last, await _digests(session, urls, first, last))
 
 
 async def _digests(session: Session, urls: tuple[str, ...], first: int, last: int) -> list[bytes]:

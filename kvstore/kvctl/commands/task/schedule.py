@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import ScheduleInfo
 
 SCHEDULE_TITLES: Final = ("SCHEDULE", "WHEN", "TASK", "QUEUE", "NEXT", "LAST", "SKIPPED")
-_CONFLICT: Final = "task schedule: give only one of --pause, --resume and --delete, and no task with --delete"
+_NS_PER_MS: Final = 1_000_000
 
 
 class _Definition(NamedTuple):
@@ -46,6 +46,11 @@ class _Actions(NamedTuple):
     @property
     def changes_pause(self) -> bool:
         return self.pause or self.resume
+
+    def conflict(self, *, has_task: bool) -> bool:
+        if self.delete:
+            return self.changes_pause or has_task
+        return self.pause and self.resume
 
 
 async def task_schedule(
@@ -124,12 +129,8 @@ def _check_usage(name: str, queue: str, definition: _Definition, actions: _Actio
     if needs_task and not definition.task:
         raise usage("task schedule: name the task to schedule")
 
-    if actions.pause and actions.resume:
-        raise usage(_CONFLICT)
-    if actions.delete and actions.changes_pause:
-        raise usage(_CONFLICT)
-    if actions.delete and definition.task:
-        raise usage(_CONFLICT)
+    if actions.conflict(has_task=bool(definition.task)):
+        raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
 
     if has_action and not name:
         raise usage("task schedule: name the schedule")
@@ -163,7 +164,19 @@ async def _print_schedules(session: Session, name: str) -> None:
 
 
 def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
-    recurrence = f"{schedule.cron} {schedule.time_zone}".strip() if schedule.cron else f"every {schedule.every:g}s"
-    next_run = iso_time(schedule.next_ms * 10**6) if schedule.next_ms else "paused"
-    cells = [escaped(text) for text in (schedule.name, recurrence, schedule.task, schedule.queue)]
-    return (*cells, next_run, escaped(schedule.last_id), str(schedule.skipped))
+    next_run = iso_time(schedule.next_ms * _NS_PER_MS) if schedule.next_ms else "paused"
+    return (
+        escaped(schedule.name),
+        escaped(_recurrence(schedule)),
+        escaped(schedule.task),
+        escaped(schedule.queue),
+        next_run,
+        escaped(schedule.last_id),
+        str(schedule.skipped),
+    )
+
+
+def _recurrence(schedule: "ScheduleInfo") -> str:
+    if schedule.cron:
+        return f"{schedule.cron} {schedule.time_zone}".strip()
+    return f"every {schedule.every:g}s"

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from kvstore.kvctl.commands.auth import warn_of_readers
-from kvstore.kvctl.commands.role import RoleName, write_names, write_permissions, write_role
+from kvstore.kvctl.commands.access.auth import warn_of_readers
+from kvstore.kvctl.commands.access.role import RoleName, write_names, write_permissions, write_role
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import write
 from kvstore.kvctl.printers import response_json

@@ -6,7 +6,7 @@ import typer
 
 from kvstore.client.types import key_range, prefix_end
 from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
-from kvstore.kvctl.commands.auth import warn_of_readers
+from kvstore.kvctl.commands.access.auth import warn_of_readers
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
 from kvstore.kvctl.printers import header_fields, response_json

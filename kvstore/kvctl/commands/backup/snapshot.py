@@ -9,7 +9,7 @@ import typer
 from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import Archive, is_backup
 from kvstore.cli.progress import Progress
-from kvstore.kvctl.commands.backup import check_output
+from kvstore.kvctl.commands.backup.arguments import check_output
 from kvstore.kvctl.failures import Failure, reported
 from kvstore.kvctl.formats import say, size, write_fields
 from kvstore.kvctl.session import Session, SimpleOrJson

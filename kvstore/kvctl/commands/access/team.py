@@ -12,7 +12,7 @@ import typer
 from kvstore.client.types import prefix_end
 from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
-from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
+from kvstore.kvctl.commands.access.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, quote
 from kvstore.kvctl.session import Session, SimpleOrJson

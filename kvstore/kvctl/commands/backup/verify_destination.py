@@ -15,7 +15,7 @@ from kvstore.backup.complete.drivers import BucketError
 from kvstore.backup.complete.verify import Findings, Verifier
 from kvstore.cli.progress import Progress
 from kvstore.common.times import shown_ns
-from kvstore.kvctl.commands.destination import ambiguity_warning
+from kvstore.kvctl.commands.backup.destination import ambiguity_warning
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, say, write, write_json
 from kvstore.kvctl.session import Session

@@ -1,0 +1,1 @@
+"""The subcommands that decide who may use what: auth, user, role, quota and team."""

@@ -1,0 +1,89 @@
+"""`kvctl backup create`: stream a complete backup from a member into a local file."""
+
+import warnings
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Annotated
+
+import typer
+
+from kvstore.backup.complete import disk
+from kvstore.backup.complete.archive import KIND, Header, Listed
+from kvstore.backup.complete.codec import Recoder, read_key
+from kvstore.cli.progress import Progress
+from kvstore.client.errors import Unimplemented
+from kvstore.kvctl.commands.backup.arguments import KeyFile, check_output
+from kvstore.kvctl.commands.backup.output import print_result
+from kvstore.kvctl.failures import Failure, reported, usage
+from kvstore.kvctl.formats import escaped, say
+from kvstore.kvctl.session import SimpleOrJson
+
+if TYPE_CHECKING:
+    from kvstore.client.types import SnapshotPart
+
+
+async def backup_create(
+    session: SimpleOrJson,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write. An existing file is replaced.")],
+    key_file: KeyFile = None,
+) -> None:
+    """Save everything that the cluster holds: keys, history, messages, tasks, users and the retention policy.
+
+    The file is compressed and checksummed, and is named FILE.part until it is complete. With --key-file it is encrypted
+    on this machine. `kvstore restore --from FILE` creates a new cluster from it.
+
+    Example:
+
+    kvctl backup create backup.db
+    """
+    if "://" in file:
+        raise usage("backup create writes a local file; to write to a URL, see `kvctl job run --help`")
+
+    path = Path(file)
+    with reported(file):
+        encryption_key = read_key(key_file)
+        check_output(path, key_file)
+        with disk.replacing(path) as out:
+            async with aclosing(session.client.backup()) as parts:
+                header = await _download(parts, out, path.parent, encryption_key)
+            backup = Listed(file, size=out.tell(), header=header, is_encrypted=encryption_key is not None)
+
+    if not header.is_current:
+        say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
+    print_result(session, "Backup saved at", backup)
+
+
+async def _download(
+    parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, encryption_key: bytes | None
+) -> Header:
+    """Write the streamed backup to `out`, which is a file in `folder`, and return the backup's header."""
+    first_part = await _receive_first_part(parts)
+    # The recoder turns the received stream into the file's bytes, which are encrypted if there is a key.
+    recoder = Recoder(first_part.blob, "the received backup", KIND, encryption_key)
+    header = Header.from_json(recoder.header)
+    remaining = header.store_bytes
+    disk.check_room(folder, remaining)
+    out.write(recoder.start)
+
+    with Progress("backup", remaining, in_bytes=True) as progress:
+        async for part in parts:
+            disk.check_room(folder, len(part.blob))
+            for data in recoder.add(part.blob):
+                disk.write_behind(out, data)
+            progress.advance(remaining - part.remaining)
+            remaining = part.remaining
+
+    if not recoder.is_complete:
+        raise Failure("the received backup is incomplete; try again")
+    return header
+
+
+async def _receive_first_part(parts: "AsyncIterator[SnapshotPart]") -> "SnapshotPart":
+    try:
+        # Hide the client's warning. `backup_create` prints its own, which also works with members of earlier releases.
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "the member could not reach a majority")
+            return await anext(parts)
+    except Unimplemented:
+        raise Failure("this member cannot create complete backups; upgrade it, or use `kvctl snapshot save`") from None
