@@ -11,10 +11,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, final
+from unittest.mock import patch
 
 from kvstore.mvcc.store import StoreOptions
 from kvstore.server.data.directory import LOCK_FILE, BootstrapError, OpenMember, first_members, open_member
-from kvstore.server.server import KvServer
+from kvstore.server.server import KvServer, _watch_limits
 from kvstore.services import Services, register
 from kvstore.settings.config import ServerConfig
 from raft.errors import StorageError
@@ -150,18 +151,19 @@ class Member:
             transport = SimTransport(
                 env.network, process, PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
             )
-            server = KvServer(
-                self.config,
-                self._open,
-                transport,  # type: ignore[arg-type]
-                Runtime(clock=process.clock, rng=self.rng),
-                lambda: WALL + (env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset,
-                make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
-            )
+            limits = _watch_limits(self.config)
             if env.options.small_watches:
-                server.hub.limits = replace(server.hub.limits, **SMALL)
-                server.hub._fan_out._limits = server.hub.limits
-                server.hub._catch_up._limits = server.hub.limits
+                limits = replace(limits, **SMALL)
+            # The parts of the watch hub keep the limits with which they are created.
+            with patch("kvstore.server.server._watch_limits", lambda _: limits):
+                server = KvServer(
+                    self.config,
+                    self._open,
+                    transport,  # type: ignore[arg-type]
+                    Runtime(clock=process.clock, rng=self.rng),
+                    lambda: WALL + (env.loop.now if self._has_true_wall else process.clock()) + self.wall_offset,
+                    make_leader_calls=lambda server: SimLeaderCalls(server, env.network, transport),
+                )
             self.server = server
             self._on_server(self, server)
             rpc = SimRpc(env)
