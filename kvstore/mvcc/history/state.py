@@ -84,11 +84,11 @@ async def differences(
 
     # Each pass reads all events between the revisions, and handles the next KEYS_MAX keys that they name.
     while True:
-        with await _open_view(store, low, high, old_revision) as view:
-            keys, next_low = await _first_changed_keys(view, low, high, old_revision, new_revision)
+        keys, next_low = await _first_changed_keys(store, low, high, old_revision, new_revision)
         while keys:
             with await _open_view(store, low, high, old_revision) as view:
                 page, keys = await _first_differences(view, keys, old_revision, new_revision)
+            del view  # even a closed view would keep a database open after a snapshot has replaced it
             if page:
                 yield page
         if next_low is None:
@@ -97,27 +97,28 @@ async def differences(
 
 
 async def _first_changed_keys(
-    view: ReadView, low: bytes, high: bytes | None, old_revision: int, new_revision: int
+    store: MvccStore, low: bytes, high: bytes | None, old_revision: int, new_revision: int
 ) -> tuple[list[bytes], bytes | None]:
     """Return the first KEYS_MAX changed keys of [low, high) in order, and the next changed key if there is one."""
     keys: list[bytes] = []
     key_set: set[bytes] = set()
     first_omitted: bytes | None = None
-    budget = view.background_budget()
     first_row = schema.event_from(old_revision + 1)
     end_row = schema.event_from(new_revision + 1)
 
-    async for events in events_of(view, low, high, first_row, end_row):
-        for _, event in events:
-            key = event_key(event)
-            if key in key_set or not contains(low, first_omitted or high, key):
-                continue
-            insort(keys, key)  # sorting all keys at once would block the event loop
-            key_set.add(key)
-            if len(keys) > KEYS_MAX:
-                first_omitted = keys.pop()
-                key_set.remove(first_omitted)
-            await budget.pause_if_spent()
+    with await _open_view(store, low, high, old_revision) as view:
+        budget = view.background_budget()
+        async for events in events_of(view, low, high, first_row, end_row):
+            for _, event in events:
+                key = event_key(event)
+                if key in key_set or not contains(low, first_omitted or high, key):
+                    continue
+                insort(keys, key)  # sorting all keys at once would block the event loop
+                key_set.add(key)
+                if len(keys) > KEYS_MAX:
+                    first_omitted = keys.pop()
+                    key_set.remove(first_omitted)
+                await budget.pause_if_spent()
     return keys, first_omitted
 
 
