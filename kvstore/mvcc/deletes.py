@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, final
 
-from kvstore.mvcc.deletion_writer import DeletionWriter
 from kvstore.mvcc.encoding import leases_of
-from kvstore.mvcc.key_scan import Chunk, KeyScan
+from kvstore.mvcc.group.deletion_writer import DeletionWriter
+from kvstore.mvcc.group.key_scan import Chunk, KeyScan
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.transaction import WriteGroup

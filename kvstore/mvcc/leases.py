@@ -1,19 +1,17 @@
 """Leases in the store: their rows, the keys bound to them, and cleaning up after large revokes.
 
-    g id         -> TTL, and what was left of it at the last checkpoint
-    k id key     -> empty. The key is bound to the lease if its KeyValue names the lease
-    m ended/ id  -> the revision R of a large revoke, or 0 if only `k` rows are left to remove
+    lease      g ID          -> its TTL, and what was left of it at the last checkpoint
+    binding    k ID KEY      -> empty; it counts only while the key's KeyValue names the lease
+    to sweep   m ended/ ID   -> the revision of a large revoke, or 0 if only bindings are left to remove
 
 Expiry times are not part of the replicated state: the leader tracks them (server/lessor.py).
 
-A key is bound only if its KeyValue names the lease, so a stale `k` row is harmless. A delete of a million keys can
-therefore leave their `k` rows for LeaseSweeper to remove later.
+Removing a million scattered rows at once would block the event loop for seconds. So a large revoke or delete leaves
+*stale* rows behind, and lists the lease in `store.ended`. For example, lease 7 is revoked at revision 90:
 
-A revoke deletes all keys of a lease in one revision. Up to some thousands of keys are deleted one by one. A larger
-revoke cannot remove its rows from `latest` in one batch: that would hold the event loop for seconds, and no range
-tombstone could cover them. Instead it writes a row `m ended/` with its revision R. From then on, all readers ignore the
-rows of `latest` that name this lease and are not newer than R (`hides` in latest.py). LeaseSweeper removes these rows
-in slices, and then the row `m ended/`. If the id is granted again meanwhile, its new keys are newer than R and visible.
+    1. The revoke writes `m ended/ 7` -> 90.
+    2. Readers skip the rows of `latest` (the current KeyValues) that name lease 7 and are not newer than revision 90.
+    3. LeaseSweeper deletes these rows and their bindings in the background, and then `m ended/ 7`.
 
 Neither clients nor other members can see how far the sweeper has got.
 """
@@ -34,7 +32,7 @@ from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
-# Stored instead of the revision of a large revoke if only the lease's bindings (its `k` rows) are stale.
+# Stored instead of the revision of a large revoke if only the lease's bindings are stale.
 _NOT_REVOKED: Final = 0
 _ROW: Final = Struct(">qq")
 _KEY_AT: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
@@ -192,7 +190,7 @@ class LeaseOverlay:
 
     def committed(self) -> None:
         """Pass the leases with stale rows on to the store. Call this once the batch is written."""
-        if not self._has_changes:
+        if not self._with_stale_bindings and not self._large_revokes:
             return
         to_sweep = self._leases_to_sweep()
         if to_sweep:
@@ -254,7 +252,7 @@ class LeaseSweeper:
             store.stale_range = NOWHERE  # readers need no longer check for stale rows
 
     async def _sweep(self, lease: int, revoked_at: int, budget: Budget) -> None:
-        """Delete a lease's stale `k` rows, and the rows of `latest` that its revoke has hidden."""
+        """Delete a lease's stale bindings, and the rows of `latest` that its revoke has hidden."""
         store = self._store
         engine = store.engine
         scan = store.scan(*schema.leased_rows(lease))

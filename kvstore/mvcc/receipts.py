@@ -104,16 +104,15 @@ class ReceiptRows:
     def has_any(self, names: list[bytes]) -> bool:
         """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
         heads = {name[:_HEAD_BYTES] for name in names}
-        self._load_shared_rows([head for head in heads if head not in self._shared_rows])
+        unread_heads = [head for head in heads if head not in self._shared_rows]
+        rows = self._store.engine.get_uncached([SHARED + head for head in unread_heads])
+        for head, row in zip(unread_heads, rows):  # noqa: B905 (`strict` is slow when compiled)
+            self._shared_rows[head] = row or b""
+
         heads_with_rows = {head for head in heads if self._shared_rows[head]}
         if not heads_with_rows:
             return False
         return any(self.receipt(name) for name in names if name[:_HEAD_BYTES] in heads_with_rows)
-
-    def _load_shared_rows(self, heads: list[bytes]) -> None:
-        rows = self._store.engine.get_uncached([SHARED + head for head in heads])
-        for head, row in zip(heads, rows):  # noqa: B905 (`strict` is slow when compiled)
-            self._shared_rows[head] = row or b""
 
     def response(self, name: bytes) -> bytes | None:
         row_key = RESPONSES + name
@@ -125,6 +124,7 @@ class ReceiptRows:
         """Store receipts. Each name must have been looked up since the last commit."""
         shared_rows = self._shared_rows
         pack = _LENGTHS.pack
+        generation = names[0][:GENERATION_BYTES]  # nearly always that of all names
         for name, receipt in zip(names, receipts):  # noqa: B905
             head = name[:_HEAD_BYTES]
             tail = name[_HEAD_BYTES:]
@@ -133,11 +133,7 @@ class ReceiptRows:
                 shared_rows[head] = b"".join((shared_row, pack(len(tail), len(receipt)), tail, receipt))
             else:
                 self._overflow_receipts[OVERFLOW + name] = receipt
-        self._add_receipt_sizes(names, receipts)
 
-    def _add_receipt_sizes(self, names: list[bytes], receipts: list[bytes]) -> None:
-        generation = names[0][:GENERATION_BYTES]  # nearly always that of all names
-        for name, receipt in zip(names, receipts):  # noqa: B905
             if not name.startswith(generation):
                 generation = name[:GENERATION_BYTES]
             size = len(name) + len(receipt)
@@ -190,7 +186,12 @@ class ReceiptRows:
 
         put(SIZES_ROW, self._encode_sizes())
         self._update_total()
-        self._clear_changes()
+
+        self._overflow_receipts = {}
+        self._responses = {}
+        self._expired_generations = []
+        self._drops_responses = False
+        self.changed_bytes = 0
 
     def _encode_sizes(self) -> bytes:
         encoded = b""
@@ -198,13 +199,6 @@ class ReceiptRows:
             sizes = self._sizes[generation]
             encoded += _SIZES.pack(generation, sizes.receipts, sizes.responses)
         return encoded
-
-    def _clear_changes(self) -> None:
-        self._overflow_receipts = {}
-        self._responses = {}
-        self._expired_generations = []
-        self._drops_responses = False
-        self.changed_bytes = 0
 
 
 def _find_receipt(shared_row: bytes, tail: bytes) -> bytes | None:

@@ -10,7 +10,7 @@
 Readers see all of a group or nothing, and a crash leaves the state from before it or after it.
 
 The base class reads and changes keys. It collects their current values in `latest`, their events in `history`, and
-their side effects in `leases`, `ttls`, `ttl_records`, `quotas` and `_sizes`. This class adds the other rows, and
+their side effects in `leases`, `ttls`, `ttl_records`, `quotas` and `_live_bytes`. This class adds the other rows, and
 commits everything.
 """
 
@@ -23,17 +23,17 @@ from kvstore.auth.changes import AuthChanges
 from kvstore.common.failpoints import fail_async
 from kvstore.mvcc import schema
 from kvstore.mvcc.entry_cost import EntryCost
-from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.group.key_writer import KeyWriter
-from kvstore.mvcc.live import LiveBytes, mark_at, rows_bytes
+from kvstore.mvcc.live import LEASE_BYTES, LiveBytes, SizeMark, mark_at, rows_bytes
 from kvstore.mvcc.meta_rows import StateRow, history_state
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.reader import NOTHING_EXPIRED
 from kvstore.mvcc.reads.meter import Allowance, Meter, unmetered
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, Totals
+from kvstore.mvcc.store import MvccStore
 
 SPILL_BYTES: Final = 64 << 10  # about 700 deletions; writing that many holds the GIL for 1 ms
+_NEWEST_FORMAT: Final = schema.FORMATS[-1]
 _NEVER_SEEN: Final = (-1, -1)  # a (boot, sequence) before that of every request
 
 
@@ -52,6 +52,10 @@ class WriteGroup(KeyWriter):
         self._cluster_changes: dict[bytes, bytes | None] = {}  # a value of None deletes the row
         self._last_requests: dict[int, tuple[int, int]] = {}  # member ID -> (boot, sequence) of its last request
 
+        # For the storage quota.
+        self._old_sizes = store.live
+        self._permanent_bytes = 0  # the size of new rows that are never deleted
+
         # The current entry and request.
         self.is_metered = True  # False disables the memory limit for a response that every member must build
         self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
@@ -61,10 +65,6 @@ class WriteGroup(KeyWriter):
         # Counters for /metrics.
         self.deletes = 0
         self.txns = 0
-
-    @property
-    def events(self) -> list[RevisionEvents]:
-        return self._collector.revisions
 
     @property
     def has_data_only(self) -> bool:
@@ -143,8 +143,8 @@ class WriteGroup(KeyWriter):
 
     def count_for_quota(self, size: int) -> None:
         """Add the size of a permanent row to the size that the quota counts."""
-        self._sizes.live_bytes += size
-        self._sizes.permanent_bytes += size
+        self._live_bytes += size
+        self._permanent_bytes += size
 
     def compact(self, revision: int) -> None:
         """Set the compact revision, so that the quota stops counting the changes before it."""
@@ -152,10 +152,10 @@ class WriteGroup(KeyWriter):
         self.compact_revision = revision
         if revision == self.current_revision:
             history_bytes = self.history.spilled_bytes + rows_bytes(self.history.drain_buffer())
-            mark = self._sizes.current_mark(history_bytes)
-        else:
+            mark = SizeMark(self._live_bytes, self._old_sizes.written + history_bytes)
+        else:  # the store has saved its sizes at some past revisions
             mark = mark_at(self.store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-        self._sizes.compact(mark)
+        self._old_sizes = self._old_sizes.compacted(mark)
 
     # Spilling: writing history rows ahead of the commit, to bound memory
 
@@ -193,25 +193,38 @@ class WriteGroup(KeyWriter):
         """Make everything visible. Do not use the group afterwards."""
         batch = self.history.drain_buffer()
         history_bytes = self.history.spilled_bytes + rows_bytes(batch)
-        self._add_to_totals(self.store.totals, history_bytes)
+
+        totals = self.store.totals
+        totals.puts += self.history.put_count
+        totals.deletes += self.deletes
+        totals.txns += self.txns
+        totals.rows_bytes += history_bytes
 
         self.latest.write(batch)
         self._put_other_rows(batch)
-        sizes = self._sizes.result(history_bytes, self.ttls, self.ttl_records.added_bytes, self.leases)
+        sizes = self._new_sizes(history_bytes)
         sizes.put(batch, self.store.live, self.current_revision)
 
         state = StateRow(applied_index, applied_term, self.current_revision, self.compact_revision, self.entry_time)
         self.store.commit(batch, state)
         self._update_store(sizes)
 
-    def _add_to_totals(self, totals: Totals, history_bytes: int) -> None:
-        totals.puts += self.history.put_count
-        totals.deletes += self.deletes
-        totals.txns += self.txns
-        totals.rows_bytes += history_bytes
+    def _new_sizes(self, history_bytes: int) -> LiveBytes:
+        """Return the sizes after the commit: that of all that exists, and that of all that was ever written."""
+        live_bytes = self._live_bytes + self.ttls.added_bytes - self.ttls.removed_bytes
+        added_bytes = history_bytes + self._permanent_bytes + self.ttls.added_bytes + self.ttl_records.added_bytes
+        for change in self.leases.changes:
+            if change.granted:
+                added_bytes += LEASE_BYTES
+                live_bytes += LEASE_BYTES
+            if change.row is None:  # revoked
+                live_bytes -= LEASE_BYTES
+        old = self._old_sizes
+        return LiveBytes(live_bytes, old.written + added_bytes, old.base_keys, old.base_written)
 
     def _put_other_rows(self, batch: WriteBatch) -> None:
-        self._put_format(batch)
+        if self.store.format < _NEWEST_FORMAT:
+            self._put_format(batch)
         self.leases.write(batch)
         if self.quotas is not None:
             self.quotas.write(batch)
@@ -219,41 +232,35 @@ class WriteGroup(KeyWriter):
             self.write_receipts(batch)
         self.ttls.write(batch)
 
-        auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
-        for row, value in (*self._cluster_changes.items(), *auth_rows, *self.ttl_records.rows.items()):
-            if value is None:
-                batch.delete(row)
-            else:
-                batch.put(row, value)
-
-        tasks = self.tasks
-        put = batch.put
-        prefix = schema.TASK
-        for row in sorted(tasks):  # RocksDB inserts a row much faster if it follows the previous one
-            value = tasks[row]
-            if value is None:
-                batch.delete(prefix + row)
-            else:
-                put(prefix + row, value)
-
+        if self._cluster_changes:
+            _write_rows(batch, b"", self._cluster_changes)
+        if self.auth.rows:
+            _write_rows(batch, schema.AUTH, self.auth.rows)
+        for row, record in self.ttl_records.rows.items():
+            batch.put(row, record)
+        if self.tasks:
+            _write_rows(batch, schema.TASK, self.tasks)
         for member, (boot, sequence) in self._last_requests.items():
             batch.put(schema.seen_row(member), schema.pack_pair(boot, sequence))
 
     def _put_format(self, batch: WriteBatch) -> None:
         """Upgrade the store's format if needed, so that older releases refuse to open rows that they cannot read."""
-        # The checks go from the oldest format to the newest, so the last check that applies gives the format needed.
-        needed = schema.FORMAT_LARGE_VALUES if self.latest.large_event_rows else schema.FORMAT_INITIAL
-        if self.tasks:
-            needed = schema.FORMAT_TASKS
-        changes_history = schema.HISTORY in self._cluster_changes
-        if changes_history:
-            needed = schema.FORMAT_RETENTION
-        if self.tasks and self.has_subscriptions:
-            needed = schema.FORMAT_SUBSCRIPTIONS
-        if changes_history and history_state(self._cluster_changes[schema.HISTORY]).budget.prefixes:
-            needed = schema.FORMAT_PREFIX_RETENTION
+        retention = self._cluster_changes.get(schema.HISTORY)
         if schema.FEATURE_LEVEL in self._cluster_changes:
             needed = schema.LEVEL_FORMATS[self.feature_level]
+        elif retention is not None and history_state(retention).budget.prefixes:
+            needed = schema.FORMAT_PREFIX_RETENTION
+        elif self.tasks and self.has_subscriptions:
+            needed = schema.FORMAT_SUBSCRIPTIONS
+        elif schema.HISTORY in self._cluster_changes:
+            needed = schema.FORMAT_RETENTION
+        elif self.tasks:
+            needed = schema.FORMAT_TASKS
+        elif self.latest.large_event_rows:
+            needed = schema.FORMAT_LARGE_VALUES
+        else:
+            return
+
         if needed > self.store.format:
             batch.put(schema.META_FORMAT, schema.pack_u64(needed))
             self.store.format = needed
@@ -271,3 +278,14 @@ class WriteGroup(KeyWriter):
         self.store.feature_level = self.feature_level
         self.store.auth = self.auth.table
         self.store.seen.update(self._last_requests)
+
+
+def _write_rows(batch: WriteBatch, prefix: bytes, changes: dict[bytes, bytes | None]) -> None:
+    """Put or delete rows, whose keys are given without their common prefix."""
+    put = batch.put
+    for row in sorted(changes):  # RocksDB inserts a row much faster if it follows the previous one
+        value = changes[row]
+        if value is None:
+            batch.delete(prefix + row)
+        else:
+            put(prefix + row, value)

@@ -77,9 +77,8 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
 
 def _compact_revision(meta: dict[bytes, bytes]) -> int:
     """Return the revision of etcd's last requested compaction, whether or not it had finished."""
-    not_compacted = etcd_schema.revision_row(
-        revision=0, sub=0
-    )  # etcd accepts a compaction to revision 0, and records it
+    # etcd accepts a compaction to revision 0, and records it.
+    not_compacted = etcd_schema.revision_row(revision=0, sub=0)
     newest = 0
     for name in (etcd_schema.SCHEDULED_COMPACTION, etcd_schema.FINISHED_COMPACTION):
         row = meta.get(name, not_compacted)

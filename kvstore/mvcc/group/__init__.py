@@ -1,1 +1,1 @@
-"""The parts of a WriteGroup (../transaction.py), which holds the uncommitted changes of some log entries."""
+"""The parts of a WriteGroup (../transaction.py), and those with which ../deletes.py changes one."""

@@ -13,9 +13,9 @@ EVENTS_BYTES_MAX: Final = 32 << 20  # if the events are larger, watchers read th
 
 @final
 class EventCollector:
-    def __init__(self, is_enabled: bool) -> None:
+    def __init__(self, revisions: list[RevisionEvents], is_enabled: bool = True) -> None:
         self.is_enabled = is_enabled  # callers check this before they add anything
-        self.revisions: list[RevisionEvents] = []  # the events of the finished requests
+        self._revisions = revisions  # the caller's list, which receives the events of each finished request
         self._bytes = 0
         self._request_events: list[AppliedEvent] = []
         # For each key that the request has changed, the KeyValue that the key had before the request.
@@ -30,7 +30,7 @@ class EventCollector:
             self._disable()
 
     def count_bytes(self, size: int) -> None:
-        """Count the size of an event that the caller has appended to `revisions` directly."""
+        """Count the size of an event that the caller has appended to its list by itself."""
         self._bytes += size
         if self._bytes > EVENTS_BYTES_MAX:
             self._disable()
@@ -38,13 +38,16 @@ class EventCollector:
     def _disable(self) -> None:
         """Drop all events, and collect no more."""
         self.is_enabled = False
-        self.revisions = []
+        self._revisions.clear()
         self._request_events = []
         self._kvs_before_request = {}
 
     def end_request(self, revision: int, has_big_delete: bool) -> None:
         """Finish a revision. The events of a big delete are not collected, so it is marked as only stored."""
         events = [] if has_big_delete else self._request_events
-        self.revisions.append(RevisionEvents(revision, events, has_big_delete))
+        self._revisions.append(RevisionEvents(revision, events, has_big_delete))
         self._request_events = []
         self._kvs_before_request = {}
+
+
+DISABLED_COLLECTOR: Final = EventCollector([], is_enabled=False)  # shared by all writes that nobody watches

@@ -11,8 +11,8 @@ from typing import final
 from rocksdict import WriteBatch
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.bulk_rows import event_row_list, version_row_list
 from kvstore.mvcc.encoding import delete_events
+from kvstore.mvcc.group.bulk_rows import event_row_list, version_row_list
 from kvstore.mvcc.live import rows_bytes
 from kvstore.mvcc.store import MvccStore
 from raft.varint import varint

@@ -14,10 +14,9 @@ from typing import Final
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event, key_value, leases_of, put_event
 from kvstore.mvcc.events import AppliedEvent, RevisionEvents
-from kvstore.mvcc.group.event_collector import EventCollector
+from kvstore.mvcc.group.event_collector import DISABLED_COLLECTOR, EventCollector
 from kvstore.mvcc.group.history_batch import HistoryBatch
 from kvstore.mvcc.group.reader import UncommittedReader
-from kvstore.mvcc.group.sizes import SizeChanges
 from kvstore.mvcc.group.ttl_records import TtlRecordWriter
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.live import KEY_BYTES
@@ -33,7 +32,11 @@ _NO_LEASE: Final = 0
 
 
 class KeyWriter(UncommittedReader):
-    """Changes the `latest`, `leases` and `ttls` through which its base class reads."""
+    """Changes the `latest`, `leases` and `ttls` through which its base class reads.
+
+    The base class also has `request_changes`, the number of changes that the current request has made, and
+    `_expired_until`, the time up to which the deadlines of keys have passed.
+    """
 
     def __init__(self, store: MvccStore, emit_events: bool) -> None:
         super().__init__(store)
@@ -43,8 +46,9 @@ class KeyWriter(UncommittedReader):
         self.history = HistoryBatch(store)
         self.ttl_records = TtlRecordWriter(store)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
-        self._sizes = SizeChanges(store.live)
-        self._collector = EventCollector(emit_events)
+        self._live_bytes = store.live.keys  # the size of all that exists now, as the storage quota counts it
+        self.events: list[RevisionEvents] = []  # for watchers
+        self._collector = EventCollector(self.events) if emit_events else DISABLED_COLLECTOR
 
         # The current request.
         self.user = ""
@@ -71,11 +75,11 @@ class KeyWriter(UncommittedReader):
         if prev is None:
             kv = key_value(key, revision_varint, revision_varint, _FIRST_VERSION, value, lease)
             self.latest.created_keys.append(key)
-            self._sizes.live_bytes += len(kv) + KEY_BYTES
+            self._live_bytes += len(kv) + KEY_BYTES
         else:
             before = KeyValue.FromString(prev)
             kv = key_value(key, varint(before.create_revision), revision_varint, before.version + 1, value, lease)
-            self._sizes.live_bytes += len(kv) - len(prev)
+            self._live_bytes += len(kv) - len(prev)
             if before.lease and before.lease != lease:
                 self.leases.bind(before.lease, key, bound=False)
         if lease:
@@ -114,11 +118,11 @@ class KeyWriter(UncommittedReader):
         if prev is None:
             kv = key_value(key, revision_varint, revision_varint, _FIRST_VERSION, value, _NO_LEASE)
             self.latest.created_keys.append(key)
-            self._sizes.live_bytes += len(kv) + KEY_BYTES
+            self._live_bytes += len(kv) + KEY_BYTES
         else:
             before = KeyValue.FromString(prev) if parsed is None else parsed
             kv = key_value(key, varint(before.create_revision), revision_varint, before.version + 1, value, _NO_LEASE)
-            self._sizes.live_bytes += len(kv) - len(prev)
+            self._live_bytes += len(kv) - len(prev)
             if before.lease:
                 self.leases.bind(before.lease, key, bound=False)
         if self.quotas is not None:
@@ -130,13 +134,13 @@ class KeyWriter(UncommittedReader):
         self.history.batch.put(row, event)
         if len(kv) >= self.latest.large_bytes:
             self.latest.large_event_rows[key] = row
-        if self.latest.sorted_keys is None:
+        if self.latest.sorted_keys is None:  # there is no sorted copy to update, so save the call
             overlay[key] = kv
         else:
             self.latest.set(key, kv)
 
         if self._collector.is_enabled:
-            self._collector.revisions.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
+            self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
             # The size of the log entries bounds that of new values, so only large previous values need counting.
             if prev is not None and len(prev) >= self.latest.large_bytes:
                 self._collector.count_bytes(len(prev))
@@ -171,7 +175,7 @@ class KeyWriter(UncommittedReader):
         self.history.batch.put(schema.event_row(revision, sub), event)
         self.request_changes = sub + 1
 
-        self._sizes.live_bytes -= len(prev) + KEY_BYTES
+        self._live_bytes -= len(prev) + KEY_BYTES
         if self.quotas is not None:
             self.quotas.delete(key, prev)
         self.latest.set(key, None)
@@ -219,7 +223,7 @@ class KeyWriter(UncommittedReader):
         """Update the sizes and quotas for these deletions, and assign their subs. Returns the first sub."""
         if self._expired_until != NOTHING_EXPIRED:
             self._record_expiries(keys, kvs)
-        self._sizes.live_bytes -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
+        self._live_bytes -= sum(map(len, kvs)) + KEY_BYTES * len(kvs)
         if self.quotas is not None:
             for key, kv in zip(keys, kvs, strict=True):
                 self.quotas.delete(key, kv)

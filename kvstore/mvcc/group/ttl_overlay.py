@@ -106,4 +106,5 @@ class TtlOverlay:
 
     def committed(self) -> None:
         """Update the store's `Deadlines`. Call this once the batch is written."""
-        self._committed_deadlines.apply_changes(self._changed_deadline_rows, self._created)
+        if self._changed_deadline_rows:
+            self._committed_deadlines.apply_changes(self._changed_deadline_rows, self._created)

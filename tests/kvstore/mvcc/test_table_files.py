@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import deletes, deletion_writer, schema
+from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.engine import Engine, StoreError, table_file
 from kvstore.mvcc.engine.scrubbing import scrub
 from kvstore.mvcc.engine.table_file import TableFile
+from kvstore.mvcc.group import deletion_writer
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State, state_hash

@@ -18,9 +18,10 @@ from pathlib import Path
 from google.protobuf.message import Message
 from rocksdict import WriteBatch
 
-from kvstore.mvcc import deletes, deletion_writer, transaction
+from kvstore.mvcc import deletes, transaction
 from kvstore.mvcc.engine import Engine, table_file
 from kvstore.mvcc.engine.table_file import TableFile
+from kvstore.mvcc.group import deletion_writer
 from kvstore.mvcc.history import pruning
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.pb import rpc_pb2 as pb

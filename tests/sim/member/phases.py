@@ -20,7 +20,8 @@ from structlog.typing import EventDict
 
 from kvstore.backup.etcd.ttls import has_ttls
 from kvstore.errors import COMPACTED, FUTURE_REVISION, LEADER_CHANGED, TIMEOUT, KvError
-from kvstore.mvcc import deletes, deletion_writer
+from kvstore.mvcc import deletes
+from kvstore.mvcc.group import deletion_writer
 from kvstore.mvcc.hash import corrupt_key, hash_kv
 from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb

@@ -10,9 +10,9 @@ import asyncio
 from typing import Final, final
 
 from kvstore.mvcc import schema
-from kvstore.mvcc.bulk_rows import event_row_list, version_row_list
 from kvstore.mvcc.encoding import delete_events
 from kvstore.mvcc.engine.table_file import TableFile
+from kvstore.mvcc.group.bulk_rows import event_row_list, version_row_list
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.transaction import WriteGroup
 from raft.varint import varint
