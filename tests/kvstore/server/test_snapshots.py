@@ -217,7 +217,7 @@ async def test_newer_snapshot_reuses_received_files_even_after_a_restart(leader:
     here = again.incoming().begin(meta_of(second, leader), second.files)
     assert {name: size for name, size in here.items() if size} == {large.name: large.size}
     assert follower.names() == ["CURRENT", "state-0", "state-30.part"]
-    again.applied(30)
+    again.discard_outdated_partial(30)
     await again.stop()
     assert follower.names() == ["CURRENT", "state-0"]
     first.close()
