@@ -20,7 +20,7 @@ from kvstore.rpc.server.http1 import Http1Limits
 from kvstore.server import lease_shares, passwords, user_quotas
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms
-from kvstore.server.members import learner_joins
+from kvstore.server.members.changes import learner_joins
 from kvstore.server.requests import batcher
 from kvstore.server.space import history_pruning
 from kvstore.server.space import quota as space_quota

@@ -50,6 +50,7 @@ class KeepAliveQueue:
         self._queued_leases = 0
         self._current_batch: list[KeepAlive] = []  # the keep-alives that are being served
         self._wakeup = asyncio.Event()
+        # Delays a batch briefly while more keep-alives are expected, so that they share its read round.
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._stopped = False
         calls.methods[KEEP_ALIVE_LEASES] = self._serve_forwarded
@@ -95,36 +96,23 @@ class KeepAliveQueue:
         lease_count = self._queued_leases
         self._queue = []
         self._queued_leases = 0
+
+        is_leader = self._lessor.is_leader
+        if not is_leader:
+            batch = _refuse_forwarded(batch)
         self._current_batch = batch
 
-        failure: KvError | None = None
         try:
-            if self._lessor.is_leader:
+            if is_leader:
                 await self._renewer.renew(batch)
             else:
-                batch = _refuse_forwarded(batch)
                 await self._forward(batch)
         except KvError as error:
-            failure = error.with_traceback(None)  # a traceback would keep its frames alive
-
-        if failure is None:
-            self._linger.answered(lease_count, self._queued_leases)
+            failure = error.with_traceback(None)  # a traceback would keep its frames alive during the retry's pause
         else:
-            self._current_batch = batch  # without the refused keep-alives
-            await self._retry(batch, failure)
-
-    async def _call_leader(self, request: bytes) -> bytes:
-        """Wait for the leader's response for as long as it leads. A retry would not make a busy leader faster."""
-        leader = self._replica.leader_id
-        call = asyncio.ensure_future(self._calls.call(KEEP_ALIVE_LEASES, request, self._timeout))
-        try:
-            while self._replica.leader_id == leader:
-                await asyncio.wait([call], timeout=RETRY_SECONDS)
-                if call.done():
-                    return call.result()
-        finally:
-            call.cancel()
-        raise LEADER_CHANGED.fresh()
+            self._linger.answered(lease_count, self._queued_leases)
+            return
+        await self._retry(batch, failure)
 
     async def _retry(self, batch: list[KeepAlive], error: KvError) -> None:
         """Queue the keep-alives again. Fail those that were forwarded, have timed out, or got a permanent error."""
@@ -160,6 +148,19 @@ class KeepAliveQueue:
         for keep_alive in batch:
             keep_alive.done(ttls[offset : offset + len(keep_alive.ids)])
             offset += len(keep_alive.ids)
+
+    async def _call_leader(self, request: bytes) -> bytes:
+        """Wait for the leader's response for as long as it leads. A retry would not make a busy leader faster."""
+        leader = self._replica.leader_id
+        call = asyncio.ensure_future(self._calls.call(KEEP_ALIVE_LEASES, request, self._timeout))
+        try:
+            while self._replica.leader_id == leader:
+                await asyncio.wait([call], timeout=RETRY_SECONDS)
+                if call.done():
+                    return call.result()
+        finally:
+            call.cancel()
+        raise LEADER_CHANGED.fresh()
 
     async def _serve_forwarded(self, request: bytes) -> bytes:
         """Serve keep-alives that a follower has forwarded."""

@@ -14,10 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple, final
 
 from kvstore.common import failpoints
-from kvstore.errors import (
-    LEADER_CHANGED,
-    KvError,
-)
+from kvstore.errors import LEADER_CHANGED, KvError
 from kvstore.pb.command_pb2 import LeaseCheckpoints
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint
 from kvstore.server.lease_loader import LeaseLoader

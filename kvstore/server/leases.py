@@ -15,13 +15,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.common import failpoints
-from kvstore.errors import (
-    LEADER_CHANGED,
-    STOPPED,
-    TIMEOUT,
-    TOO_MANY_REQUESTS,
-    KvError,
-)
+from kvstore.errors import LEADER_CHANGED, STOPPED, TIMEOUT, TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.leases import LeaseChange, keys_of
 from kvstore.pb.command_pb2 import LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseCheckpoint, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
@@ -46,8 +40,10 @@ NOT_PROPOSED: Final = frozenset({TOO_MANY_REQUESTS, STOPPED})
 
 def ttl_min(config: ServerConfig) -> int:
     """Return the minimum TTL in seconds, to which shorter TTLs are raised. As in etcd, it must outlast an election."""
-    ticks = 3 * (config.election_timeout // config.heartbeat_interval) // 2
-    return ceil(ticks * config.heartbeat_interval / 1000)
+    election_ticks = config.election_timeout // config.heartbeat_interval
+    ttl_ticks = 3 * election_ticks // 2  # one and a half election timeouts
+    ttl_ms = ttl_ticks * config.heartbeat_interval
+    return ceil(ttl_ms / 1000)
 
 
 @final
@@ -66,7 +62,7 @@ class Leases:
         self._keep_alives = KeepAliveQueue(replica, calls, self.lessor, Renewer(replica, self.lessor, self._loader))
         self._leads = asyncio.Event()  # lets `run_time` sleep while this member is a follower
         self._proposing: set[Op] = set()  # the kinds of proposals in flight
-        calls.methods[TIME_TO_LIVE] = self._answer_time_to_live
+        calls.methods[TIME_TO_LIVE] = self._serve_time_to_live
 
     def stop(self) -> None:
         self._keep_alives.stop()
@@ -111,11 +107,12 @@ class Leases:
     # Time to live
 
     async def time_to_live(self, request: bytes) -> bytes:
-        """Return an encoded LeaseTimeToLiveResponse without its header. Raises KvError."""
+        """Query the leader, and return its encoded LeaseTimeToLiveResponse without its header. Raises KvError."""
         deadline = self._replica.now() + self._timeout
+        attempt_timeout = self._timeout / 2  # leaves time to try the next leader, if this one does not respond
         while True:
             try:
-                return await self._calls.call(TIME_TO_LIVE, request, self._timeout / 2)
+                return await self._calls.call(TIME_TO_LIVE, request, attempt_timeout)
             except KvError as error:
                 if error not in TRANSIENT and error != TIMEOUT:
                     raise
@@ -123,7 +120,7 @@ class Leases:
                     raise TIMEOUT.fresh() from None
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _answer_time_to_live(self, raw: bytes) -> bytes:
+    async def _serve_time_to_live(self, raw: bytes) -> bytes:
         """Serve the RPC TimeToLive on the leader."""
         request = LeaseTimeToLiveRequest.FromString(raw)
         await self._loader.wait_until_current()

@@ -64,7 +64,9 @@ class Events:
         if event.policy.kind not in ("read", "write"):
             # Logins and administrative requests are still served, because the member's own log records them.
             return False
-        return not event.policy.logs_only_denials and self._matches_rules(event, event.describe())
+        if event.policy.logs_only_denials:
+            return False
+        return self._matches_rules(event, event.describe())
 
     def end_as_refused(self, event: Event) -> None:
         """Count an unloggable event, and end it without a line."""
@@ -74,10 +76,9 @@ class Events:
 
     def log_start(self, event: Event) -> None:
         """Log at once that a streamed response has started."""
-        lines: list[str] = []
-        self._log(event, event.describe(), {"outcome": "started"}, lines)
-        if lines and self.audit_log is not None:
-            self.audit_log.add(lines)
+        line = self._route(event, event.describe(), {"outcome": "started"})
+        if line is not None and self.audit_log is not None:
+            self.audit_log.add([line])
 
     def add_ended(self, event: Event) -> None:
         """Add an event to the next batch, and make sure that the batch gets flushed."""
@@ -98,38 +99,44 @@ class Events:
         failures = 0
         for event in ended:
             try:
-                self._log_ended(event, lines)
+                line = self._route_ended(event)
             except Exception:  # a bug here must not keep the responses of other requests from being sent
                 log.exception("could not describe a request for the audit log")
                 failures += 1
+                continue
+            if line is not None:
+                lines.append(line)
 
         if self.audit_log is not None:
             self.audit_log.dropped += failures
             self.audit_log.add(lines)
 
-    # Selecting and routing. `lines` collects the lines that go to the audit log together.
+    # Selecting and routing
 
-    def _log_ended(self, event: Event, lines: list[str]) -> None:
+    def _route_ended(self, event: Event) -> str | None:
+        """Like `_route`, but successful puts are spared the cost of a description."""
         has_succeeded = event.error is None
         if has_succeeded and event.policy.logs_every_put:
             assert self.audit_log is not None
             line = plain_put_line(event, self.audit_log.member)
             if line is not None:
-                lines.append(line)
-                return
+                return line
         if has_succeeded and event.policy.action.endswith("/PutMany"):
-            return  # each of its puts is an event of its own
+            return None  # each of its puts is an event of its own
 
         description = event.describe()
-        self._log(event, description, outcome_fields(event, description), lines)
+        return self._route(event, description, outcome_fields(event, description))
 
-    def _log(self, event: Event, description: Description, outcome: dict[str, Any], lines: list[str]) -> None:
+    def _route(self, event: Event, description: Description, outcome: dict[str, Any]) -> str | None:
+        """Return the line that the caller must add to the audit log, if any."""
         action = event.policy.action
         if description.kind == "admin":
-            record(action, **event_fields(event, description, outcome))  # writes to both logs at once
-            return
-        if not self._matches_rules(event, description, is_denied=outcome["outcome"] == "denied"):
-            return
+            record(action, **event_fields(event, description, outcome))
+            return None  # `record` has written to both logs already
+
+        is_denied = outcome["outcome"] == "denied"
+        if not self._matches_rules(event, description, is_denied=is_denied):
+            return None
 
         assert self.audit_log is not None
         fields = {"kind": description.kind, "action": action, **event_fields(event, description, outcome)}
@@ -138,7 +145,7 @@ class Events:
             member_log.info("audit", **fields)
         # The line at the end of a streamed response has the time of that end.
         time = timestamp() if event.is_streaming else event.arrived_at
-        lines.append(self.audit_log.line(time, fields))
+        return self.audit_log.line(time, fields)
 
     def _matches_rules(self, event: Event, description: Description, *, is_denied: bool = False) -> bool:
         """Whether the audit rules select any of the key ranges that the request reads or writes."""

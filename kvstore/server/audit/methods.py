@@ -18,17 +18,17 @@ from kvstore.pb import POOL
 
 # The methods that only read, by service.
 _READ_METHODS: Final = {
-    "KV": "Range RangeStream",
-    "Keys": "TimeToLive FindTtl Topics Leases",
-    "Watch": "Watch",
-    "Lease": "LeaseTimeToLive LeaseLeases",
-    "Election": "Leader Observe",
-    "Tasks": "Get Journal List Names Queues Schedules Subscriptions",
-    "History": "Read StateAt Diff Follow Digest Erasures",
-    "Auth": "UserGet UserList RoleGet RoleList",
-    "Quotas": "List",
-    "Maintenance": "Hash HashKV",
-    "Peers": "Check Access",
+    "KV": {"Range", "RangeStream"},
+    "Keys": {"TimeToLive", "FindTtl", "Topics", "Leases"},
+    "Watch": {"Watch"},
+    "Lease": {"LeaseTimeToLive", "LeaseLeases"},
+    "Election": {"Leader", "Observe"},
+    "Tasks": {"Get", "Journal", "List", "Names", "Queues", "Schedules", "Subscriptions"},
+    "History": {"Read", "StateAt", "Diff", "Follow", "Digest", "Erasures"},
+    "Auth": {"UserGet", "UserList", "RoleGet", "RoleList"},
+    "Quotas": {"List"},
+    "Maintenance": {"Hash", "HashKV"},
+    "Peers": {"Check", "Access"},
 }
 _STATUS_METHODS: Final = (
     "AuthStatus",
@@ -49,7 +49,7 @@ def kind_of(method: str) -> str:
         return "login"
     if method.startswith("/grpc.") or method.endswith(_STATUS_METHODS):
         return "status"
-    if name in _READ_METHODS.get(service, "").split():
+    if name in _READ_METHODS.get(service, ()):
         return "read"
     return "write" if service in _DATA_SERVICES else "admin"
 

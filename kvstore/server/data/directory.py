@@ -67,12 +67,18 @@ class _Start:
 
     config: ServerConfig  # the settings, including any peers that were discovered
     stored: Identity | None  # what member.json held before this start
-    joining: Joining | None = None
+    joining: Joining | None = None  # what the running cluster has told a member that joins it
     is_bootstrapping: bool = False
 
     @property
     def first_members(self) -> list[Member]:
+        """The members with which the cluster was bootstrapped."""
         return first_members(self.config) if self.joining is None else self.joining.initial_members
+
+    @property
+    def has_history(self) -> bool:
+        """Whether a new store begins with the history's state row. A joining member must begin as its peers did."""
+        return self.joining is None or self.joining.has_history
 
 
 async def open_member(
@@ -102,7 +108,7 @@ async def open_member(
             open_log=open_log or partial(_open_log_on_disk, config),
             store_options=store_options or StoreOptions(),
             first_members=start.first_members,
-            has_history=start.joining is None or start.joining.has_history,
+            has_history=start.has_history,
         )
         opened = await _open_healthy(start.config, opener, channel_factory)
         warn_of_changed_urls(start.config, opened.cluster, identity.member_id)
@@ -162,7 +168,7 @@ async def _find_cluster(
         check_empty(config.data_dir)
         if config.bootstrap_expect:
             agreed_config = await agree_on_members(config, channel_factory, server_factory)
-            if agreed_config is not None:
+            if agreed_config is not None:  # otherwise there is a cluster already, which this member joins
                 return _Start(agreed_config, stored, is_bootstrapping=True)
         return _Start(config, stored, joining=await join(config, channel_factory, server_factory))
 
@@ -176,7 +182,10 @@ async def _find_cluster(
 
 
 def _record_start(start: _Start, new_instance: Callable[[], int]) -> Identity:
-    """Write and return the identity for this start. Each marker file becomes durable with the next write of it."""
+    """Write and return the identity for this start, and update the marker files.
+
+    The markers need no fsync of their own, because each write of member.json fsyncs the directory.
+    """
     path = start.config.data_dir
     if start.config.force_new_cluster:
         (path / FORCED_FILE).touch()
@@ -185,7 +194,8 @@ def _record_start(start: _Start, new_instance: Callable[[], int]) -> Identity:
 
     previous = _identity_before(start, new_instance)
     failpoints.fail("startBeforeIdentity")
-    identity = replace(previous, boot=previous.boot + 1, joined=previous.joined or start.joining is not None)
+    has_joined = previous.joined or start.joining is not None
+    identity = replace(previous, boot=previous.boot + 1, joined=has_joined)
     write_identity(path, identity)
 
     if start.is_bootstrapping:

@@ -11,7 +11,7 @@
     DATA/forced        empty; the last start had --force-new-cluster (recovery/force.py)
     DATA/bootstrap-with-features
                        empty; this release bootstrapped or restored the directory, so the cluster's first entry may set
-                       the feature level (members/first_level.py)
+                       the feature level (members/levels/first_level.py)
 
 Every refusal to start is a BootstrapError with a one-line message that says what to do.
 """

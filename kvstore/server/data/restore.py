@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.backup.etcd import file, load
 from kvstore.backup.etcd.bbolt.reader import BboltError
@@ -45,6 +45,7 @@ from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free after the restore
+_ROWS_PER_READ: Final = 64
 # Two warnings for the operator, about numbers that the restored cluster will issue a second time.
 REPEATS: Final = (
     "revisions after {revision} will be used again. If clients have seen later ones, their watches and subscriptions "
@@ -73,17 +74,13 @@ class Restored:
     notes: tuple[str, ...] = ()
 
 
-def expiry_notes(store: MvccStore) -> list[str]:
-    """Return a note for the operator if the TTL of a restored key has passed."""
-    now = time.time_ns()
-    scan = store.scan(deadline_row(0), deadline_row(now))
-    while rows := scan.keys(64):
-        for key in deadline_keys(rows):
-            # A deadline's row may outlive its TTL, so check the key itself.
-            kv = store.get_latest(key)
-            if kv and store.deadline_of(key, kv) < now:
-                return ["the TTLs of some restored keys have passed, so these keys expire when the cluster starts"]
-    return []
+class _BuiltStore(NamedTuple):
+    loaded: load.Loaded  # a summary of what the snapshot file held
+    has_bumped_tokens: bool
+    notes: tuple[str, ...]
+
+
+# Restoring a snapshot file
 
 
 def restore(
@@ -107,12 +104,56 @@ def restore(
             _check_room(config.data_dir, staging_dir, file.database_bytes(path))
             members = first_members(config)
             folder = StateFolders(staging_dir).state(load.INDEX)
-            loaded, has_bumped_tokens, notes = _build_store(folder, members, path, bump, on_progress)
+            built = _build_store(folder, members, path, bump, on_progress)
         except BboltError as error:
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
         own_id = complete_directory(config, staging_dir, cluster, load.INDEX, load.TERM)
-    return Restored(cluster, own_id, loaded, repeats_tokens=not has_bumped_tokens, notes=tuple(notes))
+    return Restored(cluster, own_id, built.loaded, repeats_tokens=not built.has_bumped_tokens, notes=built.notes)
+
+
+def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
+    """Estimate the total number of bytes that will be reported to `on_progress`. Raises OSError."""
+    passes = 1 if skip_hash_check else 2  # the hash check reads the file once more
+    return path.stat().st_size * passes
+
+
+def _check_room(target: Path, staging_dir: Path, needed: int) -> None:
+    """Check that the disk has room for the store.
+
+    The store is about as large as the snapshot file: it keeps small values twice, but is compressed.
+    """
+    free = free_disk_bytes(staging_dir)
+    if free < needed + ROOM_BYTES:
+        raise RestoreError(
+            f"{target} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"
+        )
+
+
+def _build_store(folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress) -> _BuiltStore:
+    """Load the snapshot file at `path` into a new store in `folder`."""
+    with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
+        ClusterTable(store).bootstrap(members)
+        loaded = load.load(reader, store, bump, on_progress)
+        has_bumped_tokens = bump_tokens(store, bump)
+        asyncio.run(store.flush())
+        return _BuiltStore(loaded, has_bumped_tokens, tuple(expiry_notes(store)))
+
+
+def expiry_notes(store: MvccStore) -> list[str]:
+    """Return a note for the operator if the TTL of a restored key has passed."""
+    now = time.time_ns()
+    scan = store.scan(deadline_row(0), deadline_row(now))
+    while rows := scan.keys(_ROWS_PER_READ):
+        for key in deadline_keys(rows):
+            # A deadline's row may outlive its TTL, so check the key itself.
+            kv = store.get_latest(key)
+            if kv and store.deadline_of(key, kv) < now:
+                return ["the TTLs of some restored keys have passed, so these keys expire when the cluster starts"]
+    return []
+
+
+# Creating the directory. The restores from other sources use these steps too.
 
 
 @contextmanager
@@ -124,7 +165,7 @@ def new_directory(target: Path) -> Iterator[Path]:
     # An existing directory may be a mount point, a link or the working directory, so fill it instead of replacing it.
     finished = target / RESTORED_DIRECTORY if target.is_dir() else target
     staging_dir = Path(f"{finished}{PART}")
-    try:
+    with _as_restore_errors(target):
         _check_target(target)
         lock = take_lock(staging_dir)
         try:
@@ -140,16 +181,16 @@ def new_directory(target: Path) -> Iterator[Path]:
             raise
         finally:
             os.close(lock)
+
+
+@contextmanager
+def _as_restore_errors(target: Path) -> Iterator[None]:
+    try:
+        yield
     except (BootstrapError, SnapshotFileError, StoreError, RaftError) as error:
         raise RestoreError(str(error)) from error
     except OSError as error:
         raise RestoreError(f"{error.filename or target}: {error.strerror or error}") from error
-
-
-def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
-    """Estimate the total number of bytes that will be reported to `on_progress`. Raises OSError."""
-    passes = 1 if skip_hash_check else 2  # the hash check reads the file once more
-    return path.stat().st_size * passes
 
 
 def _check_target(target: Path) -> None:
@@ -163,18 +204,6 @@ def _check_target(target: Path) -> None:
 
 def _is_empty_directory(path: Path) -> bool:
     return path.is_dir() and _LEFTOVERS.issuperset(os.listdir(path))
-
-
-def _check_room(target: Path, staging_dir: Path, needed: int) -> None:
-    """Check that the disk has room for the store.
-
-    The store is about as large as the snapshot file: it keeps small values twice, but is compressed.
-    """
-    free = free_disk_bytes(staging_dir)
-    if free < needed + ROOM_BYTES:
-        raise RestoreError(
-            f"{target} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"
-        )
 
 
 def _remove_leftovers(staging_dir: Path) -> None:
@@ -203,15 +232,3 @@ def complete_directory(config: ServerConfig, staging_dir: Path, cluster: int, in
     identity = new_identity(config, cluster, own_id, random_instance())
     write_identity(staging_dir, replace(identity, bootstrapped=True))
     return own_id
-
-
-def _build_store(
-    folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress
-) -> tuple[load.Loaded, bool, list[str]]:
-    """Load a snapshot file. Returns a summary, whether fencing tokens were bumped, and notes for the operator."""
-    with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
-        ClusterTable(store).bootstrap(members)
-        loaded = load.load(reader, store, bump, on_progress)
-        has_bumped_tokens = bump_tokens(store, bump)
-        asyncio.run(store.flush())
-        return loaded, has_bumped_tokens, expiry_notes(store)

@@ -8,6 +8,7 @@ A file is accepted when its checksum matches, no matter which member sent which 
 """
 
 import asyncio
+from dataclasses import dataclass, field
 from typing import Final, final
 
 import structlog
@@ -33,31 +34,42 @@ TRIES: Final = 5  # attempts to read a piece from the first source, one second a
 SOURCE_ERRORS: Final = (KvError, DecodeError, MalformedMessage, CorruptFile)
 
 
+@dataclass(slots=True, eq=False)
+class _File:
+    """One file of the snapshot, and the progress of its download."""
+
+    index: int  # its position in the snapshot's header
+    name: str
+    size: int
+    received: int  # how many of its bytes have arrived
+    other_sources: set[int] = field(default_factory=set)  # the members that have it, besides the first source
+
+
 @final
 class Transfer:
-    """Fetches the files of one frozen copy."""
+    """Fetches the files of one frozen copy, and writes them to `arrival`. `ask` calls an RPC of another member."""
 
-    def __init__(self, ask: Ask, first: int, number: int, header: SnapshotHeader, arrival: SnapshotArrival) -> None:
+    def __init__(
+        self, ask: Ask, first_source: int, copy_number: int, header: SnapshotHeader, arrival: SnapshotArrival
+    ) -> None:
         self._ask = ask
-        self._first_source = first
-        # The number by which the first source identifies its frozen copy.
-        self._copy_number = number
+        self._first_source = first_source
+        self._copy_number = copy_number  # the number by which the first source identifies its frozen copy
         self._header = header
-        self._files = header.files
         self._arrival = arrival
-        self._received_bytes = list(arrival.offsets)  # how many bytes of each file have arrived
-        # The indexes of the incomplete files that are not being fetched.
-        self._pending = [index for index, file in enumerate(self._files) if self._received_bytes[index] < file.size]
-        self._common_files: dict[int, set[int]] = {}  # for each member, the indexes of the files that it also has
-        self._bytes_by_source: dict[int, int] = {}  # how many bytes have arrived from each member
+        self._files = [
+            _File(index, file.name, file.size, received=arrival.offsets[index])
+            for index, file in enumerate(header.files)
+        ]
+        self._pending = [file for file in self._files if file.received < file.size]  # these wait for a worker
+        self._bytes_by_source: dict[int, int] = {}  # for the log
 
     async def run(self, others: list[int]) -> None:
         """Fetch all files, with the help of the members in `others`."""
-        common_files = await asyncio.gather(*[self._query_common_files(other) for other in others])
-        self._common_files = dict(zip(others, common_files, strict=True))
+        await asyncio.gather(*[self._add_source(other) for other in others])
         # Put the files that the most members have at the front, where the other sources take theirs. The first source
         # takes files from the back, so it begins with those that no other source can provide.
-        self._pending.sort(key=self._count_other_sources, reverse=True)
+        self._pending.sort(key=lambda file: len(file.other_sources), reverse=True)
 
         workers = [self._fetch_from_first_source() for _ in range(CONCURRENT_FILES)]
         for other in others:
@@ -70,103 +82,113 @@ class Transfer:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        log.info(
-            "fetched a snapshot",
-            bytes_by_member={f"{member:x}": size for member, size in self._bytes_by_source.items()},
-        )
 
-    def _count_other_sources(self, index: int) -> int:
-        return len([files for files in self._common_files.values() if index in files])
+        bytes_by_member = {f"{member:x}": size for member, size in self._bytes_by_source.items()}
+        log.info("fetched a snapshot", bytes_by_member=bytes_by_member)
 
-    async def _query_common_files(self, member: int) -> set[int]:
-        """Return the indexes of the snapshot's files that this member has too."""
+    # Which source provides which file
+
+    async def _add_source(self, member: int) -> None:
+        """Query which of the files a member has too, and record it as a source of those."""
         request = OpenStateRequest(header=encode_header(self._header)).SerializeToString()
         try:
             response = OpenStateResponse.FromString(await self._ask(member, OPEN_STATE, request, COMPARE_SECONDS))
         except SOURCE_ERRORS as error:
             log.info("member cannot provide snapshot files", member=f"{member:x}", reason=str(error))
-            return set()
-        return set(response.common)
+            return
+
+        common_indexes = set(response.common)
+        for file in self._files:
+            if file.index in common_indexes:
+                file.other_sources.add(member)
+
+    def _drop_source(self, member: int) -> None:
+        for file in self._files:
+            file.other_sources.discard(member)
+
+    def _take_file_of(self, member: int) -> _File | None:
+        """Remove and return the first pending file that this member has."""
+        for file in self._pending:
+            if member in file.other_sources:
+                self._pending.remove(file)
+                return file
+        return None
 
     async def _fetch_from_first_source(self) -> None:
-        """Fetch the remaining files from the first source, beginning with those that no other source has."""
         while self._pending:
             await self._fetch_file(self._pending.pop(), self._first_source)
 
     async def _fetch_from_other_source(self, member: int) -> None:
-        """Fetch from one of the other sources the files that it has too."""
-        while True:
-            available = (index for index in self._pending if index in self._common_files[member])
-            index = next(available, None)
-            if index is None:
-                return
-            self._pending.remove(index)
+        while file := self._take_file_of(member):
             try:
-                await self._fetch_file(index, member)
+                await self._fetch_file(file, member)
             except SOURCE_ERRORS as error:
                 log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
-                self._pending.append(index)
+                self._pending.append(file)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
-                    self._common_files[member].discard(index)  # a RocksDB compaction has removed that member's copy
+                    file.other_sources.discard(member)  # a RocksDB compaction has removed that member's copy
                 else:
-                    self._common_files[member].clear()  # request nothing more from this member
+                    self._drop_source(member)
 
     # One file
 
-    async def _fetch_file(self, index: int, member: int) -> None:
-        is_resumed = self._received_bytes[index] > 0
+    async def _fetch_file(self, file: _File, member: int) -> None:
+        is_resumed = file.received > 0
         try:
-            await self._fetch_missing_pieces(index, member)
+            await self._fetch_missing_pieces(file, member)
         except CorruptFile:
             if not is_resumed:
                 raise
             # The corrupt bytes may come from an earlier, interrupted transfer, so fetch the whole file again.
-            await self._fetch_missing_pieces(index, member)
+            await self._fetch_missing_pieces(file, member)
 
-    async def _fetch_missing_pieces(self, index: int, member: int) -> None:
+    async def _fetch_missing_pieces(self, file: _File, member: int) -> None:
         # The source chooses the piece size, so fetch one piece first and then the others in parallel.
-        first_offset = self._received_bytes[index]
-        await self._fetch_pieces(index, [first_offset], member)
-        piece_bytes = self._received_bytes[index] - first_offset
+        first_offset = file.received
+        await self._fetch_pieces(file, [first_offset], member)
+        piece_bytes = file.received - first_offset
 
-        size = self._files[index].size
-        while self._received_bytes[index] < size:
-            start = self._received_bytes[index]
-            end = min(start + AHEAD_BYTES, size)
-            await self._fetch_pieces(index, list(range(start, end, piece_bytes)), member)
+        while file.received < file.size:
+            end = min(file.received + AHEAD_BYTES, file.size)
+            offsets = list(range(file.received, end, piece_bytes))
+            await self._fetch_pieces(file, offsets, member)
 
-    async def _fetch_pieces(self, index: int, offsets: list[int], member: int) -> None:
+    async def _fetch_pieces(self, file: _File, offsets: list[int], member: int) -> None:
         """Read consecutive pieces in parallel, and store those that precede the first failed read."""
-        reads = [self._read_piece(index, offset, member) for offset in offsets]
+        reads = [self._read_piece(file, offset, member) for offset in offsets]
         for piece in await asyncio.gather(*reads, return_exceptions=True):
             if isinstance(piece, BaseException):
                 raise piece
-            await self._store_piece(index, piece)
+            await self._store_piece(file, piece)
             self._bytes_by_source[member] = self._bytes_by_source.get(member, 0) + len(piece)
 
-    async def _store_piece(self, index: int, piece: bytes) -> None:
-        try:
-            await self._arrival.write(index, self._received_bytes[index], piece)
-        except CorruptFile:
-            self._received_bytes[index] = 0  # the file must be fetched from its beginning
-            raise
-        self._received_bytes[index] += len(piece)
+    # One piece
 
-    async def _read_piece(self, index: int, offset: int, member: int) -> bytes:
-        file = self._files[index]
-        request = ReadStateRequest(file=index, offset=offset)
+    async def _store_piece(self, file: _File, piece: bytes) -> None:
+        try:
+            await self._arrival.write(file.index, file.received, piece)
+        except CorruptFile:
+            file.received = 0  # the file must be fetched from its beginning
+            raise
+        file.received += len(piece)
+
+    async def _read_piece(self, file: _File, offset: int, member: int) -> bytes:
+        request = ReadStateRequest(file=file.index, offset=offset)
         if member == self._first_source:
             request.number = self._copy_number
         else:  # the other sources have no frozen copy, and read the file from the store that they use
             request.name = file.name
             request.size = file.size
         response = ReadStateResponse.FromString(await self._request_piece(member, request.SerializeToString()))
+
         piece = decode_piece(response.piece)
-        if (piece.file, piece.offset) != (index, offset) or offset + len(piece.data) > file.size:
+        is_requested = piece.file == file.index and piece.offset == offset
+        if not is_requested or offset + len(piece.data) > file.size:
             raise MalformedMessage("received a snapshot chunk other than the requested one")
         return piece.data
 
     async def _request_piece(self, member: int, request: bytes) -> bytes:
+        """Call ReadState. Only the first source gets retries, since the transfer can do without the others."""
         retries = TRIES - 1 if member == self._first_source else 0
         for _ in range(retries):
             try:

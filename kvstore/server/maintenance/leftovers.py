@@ -43,7 +43,7 @@ async def purge_log(replica: Replica, storage: LogStorage, shipper: LogShipper) 
         elif _all_members_have(replica, sealed_index):
             await shipper.compact(flushed_index)  # keeps the entries that are not shipped yet
 
-        if _has_sealed_files(storage):
+        if _has_sealed_files(storage):  # the compaction may have deleted them just now
             await asyncio.sleep(POLL_SECONDS)
     await _wait_for_running_compaction(replica)
 
@@ -78,7 +78,7 @@ def _has_unswept_leases(store: MvccStore) -> bool:
 async def _journals_to_delete(store: MvccStore) -> list[int]:
     """Return the serial numbers of the journals of deleted workflow runs. Each has a due timer that will delete it."""
     budget = store.budget()
-    serials = list[int]()
+    serials: list[int] = []
     with closing(store.view()) as view:
         due_timers = view.scan(schema.TASK + TIMERS, schema.TASK + timers_until(store.last_entry_time))
         while rows := due_timers.rows(_TIMERS_PER_READ):

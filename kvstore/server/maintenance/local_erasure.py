@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, final
 import structlog
 
 from kvstore.backup.etcd.save import SnapshotFiles
-from kvstore.common.failpoints import fail_async
+from kvstore.common import failpoints
 from kvstore.common.room import require_disk
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
@@ -134,29 +134,31 @@ class LocalErasure:
 
     async def run_files(self, compactor: Compactor, shipper: LogShipper) -> None:
         """Remove erased values from the files (steps 2 to 5), after `run_rows`. A disk error makes the process exit."""
-        store = self._store
         while True:
             await self._files_due.wait()
             self._files_due.clear()
-            erasure_number = store.erased
-            store_folder = store.engine.path.name
-            if self.finished >= erasure_number:
-                continue
+            if self.finished < self._store.erased:
+                await self._clean_files(self._store.erased, compactor, shipper)
 
-            log.info("removing erased values from the files", erasure=erasure_number)
-            self._activity = "deleting the Raft log's files"
-            await purge_log(self._replica, self._storage, shipper)
-            await self._scrub_store(compactor, erasure_number, store_folder)
-            await self._wait_for_old_files(store_folder)
-            # If the steps only run again because of a snapshot, the shipped log has been replaced already.
-            if erasure_number != self._recorded.erasure_number and self._is_in_use(store_folder):
-                await self._replace_shipped_log(shipper)
+    async def _clean_files(self, erasure_number: int, compactor: Compactor, shipper: LogShipper) -> None:
+        """Run steps 2 to 5 once. If a snapshot replaces the store meanwhile, the remaining steps are skipped."""
+        store_folder = self._store.engine.path.name
+        log.info("removing erased values from the files", erasure=erasure_number)
 
-            await fail_async("eraseBeforeFinish")
-            if self._is_in_use(store_folder):
-                await self._record_finished(erasure_number, store_folder)
-                log.info("no file holds the erased values", erasure=erasure_number)
-            self._activity = ""
+        self._activity = "deleting the Raft log's files"
+        await purge_log(self._replica, self._storage, shipper)
+        await self._scrub_store(compactor, erasure_number, store_folder)
+        await self._wait_for_old_files(store_folder)
+
+        is_shipped_log_clean = erasure_number == self._recorded.erasure_number  # true in a rerun after a snapshot
+        if not is_shipped_log_clean and self._is_in_use(store_folder):
+            await self._replace_shipped_log(shipper)
+
+        await failpoints.fail_async("eraseBeforeFinish")
+        if self._is_in_use(store_folder):
+            await self._record_finished(erasure_number, store_folder)
+            log.info("no file holds the erased values", erasure=erasure_number)
+        self._activity = ""
 
     async def _scrub_store(self, compactor: Compactor, erasure_number: int, store_folder: str) -> None:
         if self._is_scrubbed(erasure_number):
@@ -167,8 +169,11 @@ class LocalErasure:
         await wait_for_deletions(store, compactor)
         await self._wait_for_room()
 
-        await fail_async("eraseBeforeScrub")
-        if self._is_in_use(store_folder) and await scrub(store):
+        await failpoints.fail_async("eraseBeforeScrub")
+        if not self._is_in_use(store_folder):
+            return
+        is_rewritten = await scrub(store)
+        if is_rewritten:
             batch = store.engine.batch()
             batch.put(schema.META_SCRUBBED, schema.pack_u64(erasure_number))
             store.write(batch)
@@ -176,7 +181,7 @@ class LocalErasure:
 
     async def _wait_for_room(self) -> None:
         while problem := self._disk_problem().removeprefix("etcdserver: "):
-            if not self._problem:
+            if not self._problem:  # warn only once
                 log.warning("cannot finish an erasure yet", reason=problem)
             self._problem = problem
             await asyncio.sleep(RETRY_SECONDS)
@@ -195,10 +200,11 @@ class LocalErasure:
             waiting &= self._old_files()
 
     async def _replace_shipped_log(self, shipper: LogShipper) -> None:
+        """Retry until the shipper has dropped the log that it shipped before. Its failures go to the operator."""
         self._activity = "replacing the shipped log in its --backup-dir"
-        failures = shipper.failures
+        earlier_failures = shipper.failures
         while not await shipper.drop_past():
-            if shipper.failures > failures:
+            if shipper.failures > earlier_failures:
                 self._problem = f"cannot replace the shipped log: {shipper.last_failure.removeprefix('etcdserver: ')}"
             await asyncio.sleep(RETRY_SECONDS)
         self._problem = ""

@@ -55,10 +55,10 @@ class Clocks:
         self._replica = replica
         self._peers = peers
         self._features = features
-        self._entry_clock = EntryClock(monotonic)
+        self._entry_clock = EntryClock(monotonic)  # runs on from the time of the last entry, and gives the log time
         self._wall_clocks = WallClocks(replica, calls, monotonic)
         self._warnings = ClockWarnings(peers)
-        self._offset = 0  # the log time minus the cluster time
+        self._correction = 0  # how far operators have set the time back: the log time minus the cluster time
 
         self._knows_time = False  # whether this member has learnt the time since it started
         self._prepared_term = 0  # the last term in which this member became ready to create entries as the leader
@@ -68,7 +68,7 @@ class Clocks:
     def refresh(self) -> None:
         """Reread the voters and the operators' time corrections from the store."""
         self._wall_clocks.voters = [voter.id for voter in self._peers.voters()]
-        self._offset = read_offset(self._replica.store)
+        self._correction = read_offset(self._replica.store)
 
     def saw_fresh_entry(self) -> None:
         """Record that this member has applied an entry created after its start, and so knows the current time."""
@@ -84,7 +84,7 @@ class Clocks:
         """Estimate the current log time. Works on any member, even one that has not caught up."""
         if self._knows_time and self._replica.leads:
             return self.stamp()  # the leader's entry clock defines the log time
-        bounds = self._wall_clocks.bounds(shift=self._offset)
+        bounds = self._wall_clocks.bounds(shift=self._correction)
         if bounds is None:
             return self.stamp()  # there is nothing to check the entry clock against
         return max(self.stamp(), bounds.earliest)  # the entry clock lags if this member lacks the latest entries
@@ -97,10 +97,10 @@ class Clocks:
         """
         if self._knows_time:
             return self.stamp()
-        return max(self.stamp(), self.agreed_time() + self._offset)
+        return max(self.stamp(), self.agreed_time() + self._correction)
 
     def cluster_time(self) -> int:
-        return self.log_time() - self._offset
+        return self.log_time() - self._correction
 
     def agreed_time(self) -> int:
         """Return the time within the bounds that is nearest to the cluster time, or a cautious guess without bounds."""
@@ -139,26 +139,29 @@ class Clocks:
     def _prepare_term(self) -> None:
         self.refresh()
         self._steer_entry_clock()
-        if self._knows_time or self.is_agreed or self._try_starting_without_agreement():
-            self._knows_time = True
-            self._prepared_term = self._replica.node.term
+        if not self._knows_time and not self.is_agreed:
+            clocks = self._wall_clocks.of_voters(shift=self._correction)
+            if self._must_wait_for_more(clocks):
+                return
+            self._start_without_agreement(clocks)
+        self._knows_time = True
+        self._prepared_term = self._replica.node.term
 
-    def _try_starting_without_agreement(self) -> bool:
-        """Start if all clocks have been read, or after START_SECONDS. Returns False if this leader must still wait."""
+    def _must_wait_for_more(self, clocks: list[int]) -> bool:
+        """Whether a voter's clock is still unread. The wait ends START_SECONDS after the first call."""
         now = self._replica.now()
         if self._waiting_since is None:
             self._waiting_since = now
-        clocks = self._wall_clocks.of_voters(shift=self._offset)
-        voter_count = len(self._wall_clocks.voters)
-        if len(clocks) < voter_count and now < self._waiting_since + START_SECONDS:
-            return False
+        are_all_read = len(clocks) >= len(self._wall_clocks.voters)
+        return not are_all_read and now < self._waiting_since + START_SECONDS
 
+    def _start_without_agreement(self, clocks: list[int]) -> None:
+        voter_count = len(self._wall_clocks.voters)
         log.warning("no majority confirms the time", clocks=len(clocks), voters=voter_count)
         has_majority = len(clocks) > voter_count // 2
         is_new_cluster = not self._replica.store.last_entry_time  # so there is no entry to continue from
         if has_majority or is_new_cluster:
             self._entry_clock.advance_to(self._earliest_plausible(clocks))
-        return True
 
     def _earliest_plausible(self, clocks: list[int]) -> int:
         """The earliest clock is the safe one to start from, since the log time can jump forward but never back."""
@@ -182,7 +185,7 @@ class Clocks:
 
     def _tick(self) -> None:
         self._wall_clocks.drop_old_readings()
-        self._offset = read_offset(self._replica.store)
+        self._correction = read_offset(self._replica.store)
         self._steer_entry_clock()
         if not self._knows_time and self._replica.leads:
             # Wake the node, so that it calls `prepare_to_stamp` again for the first entry, which is still waiting.
@@ -195,8 +198,9 @@ class Clocks:
     def _steer_entry_clock(self) -> None:
         """Move the clock of the log entries towards the time that the voters confirm."""
         self._entry_clock.advance_to(self._replica.store.last_entry_time)
-        bounds = self._wall_clocks.bounds(shift=self._offset)
+        bounds = self._wall_clocks.bounds(shift=self._correction)
         if bounds is not None:
+            # A leader may also jump forward early in its term. Other members pass no term, and adjust only gradually.
             led_term = self._replica.node.term if self._is_established_leader() else 0
             self._entry_clock.steer(bounds, led_term)
 
@@ -217,9 +221,10 @@ class Clocks:
             return 0
 
         await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
-        offset_before = self._offset
+        correction_before = self._correction
         command = TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()
-        log.info("set the cluster's time back", seconds=(self._offset - offset_before) // NS_PER_SECOND, user=user)
-        return self._offset - offset_before
+        set_back_by = self._correction - correction_before
+        log.info("set the cluster's time back", seconds=set_back_by // NS_PER_SECOND, user=user)
+        return set_back_by

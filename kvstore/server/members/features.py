@@ -13,7 +13,6 @@ members report support for it.
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -25,9 +24,9 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.background import Background, is_set_within
-from kvstore.server.members.first_level import FirstLevel
 from kvstore.server.members.leader_calls import LeaderCalls
-from kvstore.server.members.level_filter import LevelFilter
+from kvstore.server.members.levels.filter import LevelFilter
+from kvstore.server.members.levels.first_level import FirstLevel
 from kvstore.server.members.member_views import query_members, supports_newest_level
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
@@ -78,9 +77,10 @@ class FeatureGate:
         self._confirmed: set[Feature] = set()  # the features that all members have reported
         self._poll_at = 0.0  # when `poll` may query the members again
 
-        # The server consults these two before it proposes: in a new cluster, and below the newest level.
-        self.first_level = FirstLevel(replica, calls, peers, self._background)
-        self.hold_back = LevelFilter(replica, self._background, self.catch_up, self.require_level).pass_or_delay
+        self.first_level = FirstLevel(replica, calls, peers, self._background)  # chooses the level of a new cluster
+        # Below the newest level, all proposals pass `hold_back`, which delays those that need a higher one.
+        level_filter = LevelFilter(replica, self._background, catch_up=self.catch_up, raise_level=self.require_level)
+        self.hold_back = level_filter.pass_or_delay
 
     @property
     def has_level(self) -> bool:
@@ -98,7 +98,10 @@ class FeatureGate:
     # Features that are older than levels
 
     def _is_enabled(self, feature: Feature) -> bool:
-        return self.has_level or self._replica.store.format >= feature.store_format or feature in self._confirmed
+        if self.has_level:
+            return True
+        has_been_used = self._replica.store.format >= feature.store_format
+        return has_been_used or feature in self._confirmed
 
     async def require(self, feature: Feature) -> None:
         """Return if a request that uses `feature` may be proposed. Raises KvError otherwise."""
@@ -182,16 +185,22 @@ class FeatureGate:
         """While this member leads, remind the operator to raise the level once all members have been upgraded."""
         while not self.has_level:
             await asyncio.sleep(CHECK_SECONDS)
-            if self._replica.leads and not self.has_level:
-                with suppress(KvError):
-                    # The feature needs no name, because the error is discarded. An error only skips the warning.
-                    await self.check_raising(name="")
-                    log.warning(
-                        "all members are upgraded, but the newest features and protections are off; "
-                        "run `kvctl feature-level --raise` once you no longer need to roll back",
-                        feature_level=self._replica.store.feature_level,
-                    )
-                    await asyncio.sleep(REMINDER_SECONDS)
+            if self._replica.leads and await self._could_raise_level():
+                log.warning(
+                    "all members are upgraded, but the newest features and protections are off; "
+                    "run `kvctl feature-level --raise` once you no longer need to roll back",
+                    feature_level=self._replica.store.feature_level,
+                )
+                await asyncio.sleep(REMINDER_SECONDS)
+
+    async def _could_raise_level(self) -> bool:
+        if self.has_level:
+            return False
+        try:
+            await self.check_raising("the newest features")
+        except KvError:
+            return False
+        return True
 
     # Querying the members
 

@@ -10,7 +10,7 @@ accepts messages from unknown peers, but it needs their addresses to respond.
 """
 
 from dataclasses import replace
-from typing import Final, NamedTuple, final
+from typing import NamedTuple, final
 
 import structlog
 
@@ -26,14 +26,15 @@ from raft.types import Configuration, Index, NodeId
 
 log = structlog.get_logger(__name__)
 
-NEVER: Final = 2**64  # a log index that is never reached
-
 
 class Addition(NamedTuple):
     """A member that is being added."""
 
     member: Member
-    completed_at: Index  # the log index that completes its addition
+    completed_at: Index | None  # the index of the entry that completes the addition; None until that is in the log
+
+    def is_applied(self, applied_index: Index) -> bool:
+        return self.completed_at is not None and self.completed_at <= applied_index
 
 
 @final
@@ -101,7 +102,7 @@ class MemberLists:
             self._reported = None
             self.known = dict(self.applied)
 
-        self.pending = [addition for addition in self.pending if addition.completed_at > applied_index]
+        self.pending = [addition for addition in self.pending if not addition.is_applied(applied_index)]
         for addition in self.pending:
             self.known.setdefault(addition.member.id, addition.member)
 
@@ -111,13 +112,12 @@ class MemberLists:
         for number, (index, configuration, context) in enumerate(configurations, start=1):
             # Raft changes voters in two steps: a joint configuration, and then the final one, which adds the member.
             is_joint = bool(configuration.voters_outgoing)
-            is_last = number == len(configurations)
-            completed_at = NEVER if is_joint and is_last else index
-            if completed_at <= self._replica.store.applied_index:
+            awaits_final_step = is_joint and number == len(configurations)
+            if not awaits_final_step and index <= self._replica.store.applied_index:
                 continue
             member = _member_added_by(context)
             if member is not None:
-                self.pending.append(Addition(member, completed_at))
+                self.pending.append(Addition(member, completed_at=None if awaits_final_step else index))
 
     def adopt_if_newer(self, view: MemberView) -> bool:
         """Adopt a peer's member list if it is newer than the applied and the reported one. Returns whether it was."""

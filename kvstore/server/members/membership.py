@@ -3,7 +3,7 @@
 For example, `kvctl member remove` takes these steps:
 
 1. `change`, on the member that was called, sends the request to the leader with the ChangeMembers RPC.
-2. `execute_on_leader` checks it (change_checks.py), and commits a new Raft configuration (reconfigurer.py).
+2. `execute_on_leader` checks it (changes/checks.py), and commits a new Raft configuration (changes/reconfigurer.py).
 3. All members apply that (state/cluster/members.py). `change` returns when its own member has done so.
 
 A removed member exits. It learns of its removal from the log or, if no leader replicates to it any more, from the first
@@ -19,13 +19,13 @@ from kvstore.errors import NO_LEADER, NOT_LEADER, Code, KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
-from kvstore.server.members.change_checks import ChangeChecks
+from kvstore.server.members.changes.checks import ChangeChecks
+from kvstore.server.members.changes.learner_joins import LearnerJoins, new_member_id
+from kvstore.server.members.changes.reconfigurer import Reconfigurer
+from kvstore.server.members.changes.roles import RoleChanges
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
-from kvstore.server.members.learner_joins import LearnerJoins, new_member_id
 from kvstore.server.members.peers import Peers
-from kvstore.server.members.reconfigurer import Reconfigurer
-from kvstore.server.members.role_changes import RoleChanges
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from raft.errors import Stopped

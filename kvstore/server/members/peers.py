@@ -147,35 +147,37 @@ class Peers:
 
     def view(self) -> MemberView:
         """Return this member's view of the cluster, with the features that its release supports."""
-        cluster = self._replica.cluster
+        replica = self._replica
+        config = replica.config
+        rows = [MemberRow(member=member.message(), instance=member.instance) for member in self.table_and_pending()]
         return MemberView(
-            cluster_id=self._replica.cluster_id,
-            index=self._replica.store.applied_index,
-            members=[
-                MemberRow(member=member.message(), instance=member.instance) for member in self.table_and_pending()
-            ],
-            first=[member.message() for member in cluster.first()],
-            removed=cluster.removed(),
-            timeline=cluster.timeline(),
+            # The cluster
+            cluster_id=replica.cluster_id,
+            index=replica.store.applied_index,
+            members=rows,
+            first=[member.message() for member in replica.cluster.first()],
+            removed=replica.cluster.removed(),
+            timeline=replica.cluster.timeline(),
+            has_history_state=replica.store.get(schema.HISTORY) is not None,
+            # What this release supports
             version=ETCD_VERSION,
             has_tasks=True,
             has_history=True,
             has_subscriptions=True,
             has_prefix_ages=True,
             has_acks=True,
-            # With --hold-feature-level, a member reports 0 as `feature_level`, and the level that it supports as
-            # `held_level`.
-            feature_level=0 if self._replica.config.hold_feature_level else schema.LEVEL_NEWEST,
-            held_level=schema.LEVEL_NEWEST if self._replica.config.hold_feature_level else 0,
-            has_history_state=self._replica.store.get(schema.HISTORY) is not None,
-            zone=self._replica.config.zone,
-            vote_after_ms=round(self._replica.config.vote_after * 1000),
+            # With --hold-feature-level, the level is reported as 0, so that even older members do not raise it.
+            feature_level=0 if config.hold_feature_level else schema.LEVEL_NEWEST,
+            held_level=schema.LEVEL_NEWEST if config.hold_feature_level else 0,
+            # What the autopilot needs to choose the voters and the leader
+            member=replica.member_id,
+            zone=config.zone,
+            vote_after_ms=round(config.vote_after * 1000),
             learner_forwards=self.forwards_as_learner,
-            leader_priority=self._replica.config.leader_priority,
+            leader_priority=config.leader_priority,
             is_stopping=self.is_stopping,
             lacks_majority=not self._reaches_majority(),
             chosen_term=self.views.chosen_term,
-            member=self._replica.member_id,
         )
 
     def _reaches_majority(self) -> bool:

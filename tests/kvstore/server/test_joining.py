@@ -16,7 +16,8 @@ from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.members import auto_join, autopilot, autopilot_loop, learner_joins
+from kvstore.server.members import auto_join, autopilot, autopilot_loop
+from kvstore.server.members.changes import learner_joins
 from kvstore.server.members.rejections import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import invited_id, token_hash

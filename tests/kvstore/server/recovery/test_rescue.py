@@ -23,7 +23,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.identity import read_identity
 from kvstore.server.data.restore import RestoreError
-from kvstore.server.members import first_level
+from kvstore.server.members.levels import first_level
 from kvstore.server.recovery.new_cluster import Meter, restore_from
 from kvstore.server.recovery.rescue import directory_source
 from kvstore.settings.config import ServerConfig

@@ -18,7 +18,7 @@ from kvstore.client import Client, SyncClient
 from kvstore.embedded import Member
 from kvstore.mvcc.engine import Engine
 from kvstore.server.maintenance import leftovers, local_erasure
-from kvstore.server.members.first_level import FirstLevel
+from kvstore.server.members.levels.first_level import FirstLevel
 from kvstore.server.recovery import shipper, writer
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError

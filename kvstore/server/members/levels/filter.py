@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.server.background import Background
-from kvstore.server.members.level_needs import needed_level, refuse_raising
+from kvstore.server.members.levels.needs import needed_level, refuse_raising
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.command import Op

@@ -25,9 +25,7 @@ log = structlog.get_logger(__name__)
 RETRY_SECONDS: Final = 0.05
 WAIT_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
 
-# The results of `FirstLevel.poll_request` that are not a request.
-_UNDECIDED: Final = None
-_NOTHING_TO_PREPEND: Final = b""
+_NO_LEVEL: Final = 0  # the level of a cluster whose log has never set one
 
 
 @final
@@ -38,25 +36,30 @@ class FirstLevel:
         self._peers = peers
         self._background = background
         self._term = 0  # the last term in which this member began to decide
-        self._request: bytes | None = _UNDECIDED  # the decision of that term
+        self._level: int | None = None  # the decision of that term, once it is made
 
     def poll_request(self) -> bytes | None:
-        """Return the encoded FeatureLevel request to prepend to the leader's next entry, which waits while _UNDECIDED.
+        """Return the encoded FeatureLevel request to prepend to the leader's next entry, or b"" if it needs none.
 
-        The first call in a term starts the decision in the background.
+        Returns None while the entry must wait for the decision. The first call in a term starts that in the background.
         """
         store = self._replica.store
         term = self._replica.node.term
         has_applied_requests = bool(store.seen)
         if has_applied_requests:
-            return _NOTHING_TO_PREPEND  # the cluster is not new
+            return b""  # the cluster is not new
         if store.applied_term != term:
-            return _UNDECIDED  # the log may hold requests of an earlier leader that are not applied yet
+            return None  # the log may hold requests of an earlier leader that are not applied yet
         if self._term != term:
             self._term = term
-            self._request = _UNDECIDED
+            self._level = None
             self._background.start(self._decide(term))
-        return self._request
+
+        if self._level is None:
+            return None
+        if self._level == _NO_LEVEL:
+            return b""
+        return FeatureLevel(level=self._level).SerializeToString()
 
     async def _decide(self, term: int) -> None:
         """Decide the feature level of a new cluster.
@@ -73,8 +76,8 @@ class FirstLevel:
             missing = [member for member in others if member not in views]
 
             level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
-            # Level 0 is the lowest level, so in that case the missing responses cannot change the result.
-            is_decided = level == 0 or self._may_decide_without(missing, deadline)
+            # A missing response could only lower the level, and nothing is lower than _NO_LEVEL.
+            is_decided = level == _NO_LEVEL or self._may_decide_without(missing, deadline)
             if is_decided and self._term == term:
                 self._set_level(level, views)
                 return
@@ -90,13 +93,12 @@ class FirstLevel:
     def _set_level(self, level: int, views: dict[int, MemberView]) -> None:
         replica = self._replica
         is_held = replica.config.hold_feature_level or any(view.held_level for view in views.values())
-        is_restored = replica.store.feature_level > 0
+        is_restored = replica.store.feature_level > _NO_LEVEL
         if is_held and is_restored:
-            level = 0  # the cluster keeps the level of its backup
+            level = _NO_LEVEL  # the cluster keeps the level of its backup
 
         older = [self._peers.name_of(member) for member, view in views.items() if not supports_newest_level(view)]
         if older:
             log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
-        # Protobuf encodes level 0 as empty bytes, which equal _NOTHING_TO_PREPEND.
-        self._request = FeatureLevel(level=level).SerializeToString()
-        replica.node.wake()
+        self._level = level
+        replica.node.wake()  # so that it polls again for the entry that waits

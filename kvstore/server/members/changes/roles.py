@@ -10,12 +10,12 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
-from kvstore.server.members.change_checks import ChangeChecks
+from kvstore.server.members.changes.checks import ChangeChecks
+from kvstore.server.members.changes.reconfigurer import Reconfigurer
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.member_views import query_members
 from kvstore.server.members.peers import Peers
-from kvstore.server.members.reconfigurer import Reconfigurer
 from kvstore.server.replica import Replica
 
 log = structlog.get_logger(__name__)

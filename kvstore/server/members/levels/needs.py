@@ -8,7 +8,7 @@ message, so the code below can read the fields of every kind of request without 
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.auth.table import Identity
 from kvstore.common import levels
@@ -30,48 +30,65 @@ from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, has_schedule
 _SHOWN_ID_LENGTH: Final = 256  # an error message quotes at most this much of an id
 
 
-def needed_level(request: Request, is_tagged: bool) -> tuple[int, str]:
-    """Return the highest level that the request needs and the feature that needs it, or (0, "") if it needs none.
-
-    is_tagged: whether the request has an idempotency key.
-    """
-    return max(_used_features(request, is_tagged))
+class Need(NamedTuple):
+    level: int
+    feature_name: str  # for error messages
 
 
-def _used_features(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
-    """Yield the level and the name of each feature that the request uses."""
+def needed_level(request: Request, has_idempotency_key: bool) -> Need:
+    """Return the request's need with the highest level, or Need(0, "") if any level will do."""
     command = request.task
-    txn = _txn_of(request)
     new_tasks = [*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]
-    yield newest_option(new_tasks)  # (0, "") if no option of these tasks needs a level
+    needs = [Need(*newest_option(new_tasks))]
+    needs += _needs_of_keys(request)
+    needs += _needs_of_quotas(request)
+    needs += _needs_of_task_command(command)
+    if has_idempotency_key:
+        needs.append(Need(levels.WRITES, "idempotency keys"))
+    return max(needs)
 
-    changes_quota = request.quota.HasField("set") or request.quota.HasField("remove")
-    has_keep_ttl = txn is not None and keeps_ttl(txn)
-    has_task_with_keys_txn = request.HasField("task") and isinstance(txn, KeysTxnRequest)
-    schedule_owner = command.set_schedule.owner or command.delete_schedule.owner
-    # Each row has a level, the feature's name for error messages, and a value that is true if the request uses it.
-    features = (
-        (levels.DELIVERY, "ordered subscriptions", command.HasField("add_dead_letter")),
-        (levels.WRITES, "idempotency keys", is_tagged),
-        (levels.WRITES, "TTLs and increments", request.HasField("keys")),
-        (levels.WRITES, "quotas", changes_quota),
-        (levels.TRANSACTIONS, "topic limits", request.quota.set.HasField("topic")),
-        (levels.TRANSACTIONS, "keep_ttl", has_keep_ttl),
-        (levels.TRANSACTIONS, "TTLs and increments with tasks", has_task_with_keys_txn),
-        (levels.TRANSACTIONS, "dismiss", command.cancel.dismiss),
-        (levels.TRANSACTIONS, "skip_duplicates", command.submit.skip_duplicates),
-        (levels.TRANSACTIONS, "owner", schedule_owner),
-        (levels.TRANSACTIONS, "if_timer", command.set_schedule.if_timer),
-        (levels.WORKFLOWS, "signals", has_signals(txn)),
-        (levels.WORKFLOWS, "workflows", command.complete.HasField("checkpoint")),
-        (levels.RUN_STATUS, "the status of a run", command.complete.checkpoint.is_status),
-        (levels.RUN_STATUS, "from_entry", command.retry.from_entry),
-        (levels.TASK_INDEX, "the deletion of tasks", command.cancel.if_state),
-        (levels.FINISHED_LIMIT, "a limit for finished tasks", request.quota.set.prefix.max_finished_bytes),
-    )
-    for level, name, is_used in features:
-        if is_used:
-            yield level, name
+
+def _needs_of_keys(request: Request) -> Iterator[Need]:
+    txn = _txn_of(request)
+    if request.HasField("keys"):
+        yield Need(levels.WRITES, "TTLs and increments")
+    if txn is not None and keeps_ttl(txn):
+        yield Need(levels.TRANSACTIONS, "keep_ttl")
+    if request.HasField("task") and isinstance(txn, KeysTxnRequest):
+        yield Need(levels.TRANSACTIONS, "TTLs and increments with tasks")
+    if has_signals(txn):
+        yield Need(levels.WORKFLOWS, "signals")
+
+
+def _needs_of_quotas(request: Request) -> Iterator[Need]:
+    quota = request.quota
+    if quota.HasField("set") or quota.HasField("remove"):
+        yield Need(levels.WRITES, "quotas")
+    if quota.set.HasField("topic"):
+        yield Need(levels.TRANSACTIONS, "topic limits")
+    if quota.set.prefix.max_finished_bytes:
+        yield Need(levels.FINISHED_LIMIT, "a limit for finished tasks")
+
+
+def _needs_of_task_command(command: TaskCommand) -> Iterator[Need]:
+    if command.HasField("add_dead_letter"):
+        yield Need(levels.DELIVERY, "ordered subscriptions")
+    if command.cancel.dismiss:
+        yield Need(levels.TRANSACTIONS, "dismiss")
+    if command.submit.skip_duplicates:
+        yield Need(levels.TRANSACTIONS, "skip_duplicates")
+    if command.set_schedule.owner or command.delete_schedule.owner:
+        yield Need(levels.TRANSACTIONS, "owner")
+    if command.set_schedule.if_timer:
+        yield Need(levels.TRANSACTIONS, "if_timer")
+    if command.complete.HasField("checkpoint"):
+        yield Need(levels.WORKFLOWS, "workflows")
+    if command.complete.checkpoint.is_status:
+        yield Need(levels.RUN_STATUS, "the status of a run")
+    if command.retry.from_entry:
+        yield Need(levels.RUN_STATUS, "from_entry")
+    if command.cancel.if_state:
+        yield Need(levels.TASK_INDEX, "the deletion of tasks")
 
 
 def _txn_of(request: Request) -> AnyTxn | None:

@@ -11,9 +11,9 @@ from typing import Final, final
 from kvstore.errors import TOO_MANY_LEARNERS, Code, KvError
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.server.audit.record import recording
+from kvstore.server.members.changes.reconfigurer import Reconfigurer
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.peers import Peers
-from kvstore.server.members.reconfigurer import Reconfigurer
 from kvstore.server.members.rejections import endpoints_of
 from kvstore.server.replica import Replica
 from kvstore.state.cluster.members import Member, invited_id, member_id, token_hash

@@ -1,0 +1,1 @@
+"""The steps of a membership change on the leader. `Membership` (../membership.py) puts them together."""
