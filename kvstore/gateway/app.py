@@ -104,6 +104,8 @@ def make_app(
     routes = [*pages.health.routes()]
     if with_metrics:
         routes.append(Route("/metrics", pages.expose, middleware=[gzip]))
+    else:
+        routes.append(Route("/metrics", _metrics_disabled))
     if not metrics_only:
         routes += [Route("/version", pages.version), Route("/debug/vars", pages.variables)]
     for route in routes:
@@ -116,6 +118,10 @@ def make_app(
     app = Starlette(routes=routes, exception_handlers={404: _not_found, 405: _not_allowed})
     app.router.redirect_slashes = False
     return app
+
+
+async def _metrics_disabled(request: Request) -> Response:
+    return failure(404, "--enable-client-metrics=false turns /metrics off on this port; use --listen-metrics-urls")
 
 
 async def _not_found(request: Request, error: Exception) -> Response:

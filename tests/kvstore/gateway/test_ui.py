@@ -56,6 +56,9 @@ async def test_metrics_can_be_kept_off_the_client_port(tmp_path: Path, monkeypat
     async with RunningMember(tmp_path / "state") as member:
         for flags, status in (({}, 200), ({"enable-client-metrics": "false"}, 404)):
             handovers = Handovers(resolve(flags, {}), member.server, member.local)  # type: ignore[arg-type]
-            assert (await ask(handovers.clients.app, "/metrics")).status == status
+            response = await ask(handovers.clients.app, "/metrics")
+            assert response.status == status
+            if status == 404:
+                assert b"--enable-client-metrics=false" in response.body
             assert (await ask(handovers.clients.app, "/version")).status == 200
             assert (await ask(handovers.metrics.app, "/metrics")).status == 200
