@@ -1,29 +1,26 @@
 """TLS settings of servers and channels, and their conversion for each RPC implementation.
 
-Servers and channels reload their files when they change, so certificates and CAs can be replaced without a restart.
+live_tls.py reloads their files when they change, and `reload_all` does so on request.
 """
 
-import asyncio
 import os
-import re
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
-from typing import Any, Final, NoReturn, Protocol, final
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 from kvstore.common.urls import is_secure
-from kvstore.rpc.certificate_policy import Admission, Allowed, read_revoked
+from kvstore.rpc.certificate_policy import Allowed, read_revoked
 from kvstore.rpc.lazy_log import LazyLogger
 
 log = LazyLogger(__name__)
 
 ALPN: Final = ("h2", "http/1.1")
 GRPCIO_KEEPS_FILES: Final = "with --rpc=grpcio, some connections keep the old certificates until this member restarts"
-RELOAD_SECONDS: Final = 1.0  # how often the files are checked for changes
-_PEM_BODY: Final = re.compile(rb"CERTIFICATE-----([^-]+)-----END")  # the base64 between BEGIN and END
+
+FileStamp = tuple[tuple[int, ...], ...]  # identifies the versions of some files
 
 
 class Reloadable(Protocol):
@@ -54,18 +51,10 @@ def client_context(cafile: Path | None = None) -> ssl.SSLContext:
     return context
 
 
-def _stamp(paths: Iterable[Path | None]) -> tuple[tuple[int, ...], ...]:
+def stamp_of(paths: Iterable[Path | None]) -> FileStamp:
     """Return a value that changes when any of the files does. It uses ctime because a copy may preserve mtime."""
     stats = [os.stat(path) for path in paths if path is not None]
     return tuple([(stat.st_ctime_ns, stat.st_size, stat.st_ino) for stat in stats])
-
-
-def _read_trusted(ca_file: Path | None) -> frozenset[bytes]:
-    """Return the certificates in the file. SSLContext.get_ca_certs would omit self-signed ones that are not CAs."""
-    if ca_file is None:
-        return frozenset()
-    bodies = _PEM_BODY.findall(ca_file.read_bytes())
-    return frozenset(b"".join(body.split()) for body in bodies)
 
 
 def _read_optional(file: Path | None) -> bytes | None:
@@ -108,9 +97,9 @@ class ServerTls:
         paths = (self.cert_file, self.key_file, self.client_ca_file, self.crl_file)
         return [path for path in paths if path is not None]
 
-    def stamp(self) -> tuple[tuple[int, ...], ...]:
+    def stamp(self) -> FileStamp:
         """Return a value that changes when any of the files does."""
-        return _stamp(self.files())
+        return stamp_of(self.files())
 
     def context(self, protocols: tuple[str, ...] = ALPN) -> ssl.SSLContext:
         """Create an SSL context from the files. Raises OSError or ssl.SSLError."""
@@ -220,80 +209,6 @@ class ChannelTls:
             private_key=_read_optional(self.key_file),
             certificate_chain=_read_optional(self.cert_file),
         )
-
-
-@final
-class _ReplaceableContext(ssl.SSLContext):
-    """Passes each new connection to the newest SSL context, since a listener's own context cannot be replaced.
-
-    Reloading the files into one context would not work: OpenSSL cannot remove a CA from a context, and would resume old
-    TLS sessions.
-    """
-
-    current: ssl.SSLContext
-
-    def wrap_bio(self, *arguments: Any, **named: Any) -> ssl.SSLObject:
-        return self.current.wrap_bio(*arguments, **named)
-
-
-@final
-class LiveTls:
-    """The TLS state of a server or channel. When its files change, `context` and `admission` are updated in place."""
-
-    def __init__(self, tls: ServerTls | ChannelTls, protocols: tuple[str, ...] = ALPN) -> None:
-        """`protocols` are the ALPN protocols that a server offers. Raises OSError, ssl.SSLError or ValueError."""
-        self.tls = tls
-        if isinstance(tls, ServerTls):
-            self._ca_file = tls.client_ca_file
-            self._make_context: Callable[[], ssl.SSLContext] = partial(tls.context, protocols)
-            self.admission = Admission(tls.allowed, checks_address=tls.of_its_address)
-        else:
-            self._ca_file = tls.ca_file
-            self._make_context = tls.context
-            self.admission = Admission(tls.allowed)
-        self._files = (tls.cert_file, tls.key_file, self._ca_file, tls.crl_file)
-        self._loaded_stamp: tuple[tuple[int, ...], ...] = ()  # identifies the versions of the files in use
-        self._logged_error = ""  # the last error that was logged
-        self.context = _ReplaceableContext(ssl.PROTOCOL_TLS_SERVER)
-
-        self.load()
-        RELOADABLE.add(self)
-
-    def load(self) -> None:
-        """Reload the files. Raises OSError, ssl.SSLError or ValueError, in which case nothing changes."""
-        stamp = _stamp(self._files)
-        trusted = _read_trusted(self._ca_file)
-        context = self._make_context()
-        revoked = read_revoked(self.tls.crl_file) if self.tls.crl_file is not None else frozenset()
-
-        self._loaded_stamp = stamp
-        self.context.current = context
-        self.admission.update(context, trusted, revoked)
-
-    def load_if_changed(self) -> bool:
-        """Reload the files if they have changed, and return whether they had. Raises the same errors as `load`."""
-        self.admission.forget_closed()
-        if _stamp(self._files) == self._loaded_stamp:
-            return False
-        self.load()
-        return True
-
-    async def keep_fresh(self) -> NoReturn:
-        """Call `refresh` periodically, until the task is cancelled."""
-        while True:
-            await asyncio.sleep(RELOAD_SECONDS)
-            self.refresh()
-
-    def refresh(self) -> None:
-        """Reload changed files. If they are unusable, log that once and keep the previous certificates."""
-        try:
-            if self.load_if_changed():
-                self._logged_error = ""
-                log.info("reloaded certificates", certificate=str(self.tls.cert_file))
-        except Exception as error:  # keep reloading, whatever exception a parser raises
-            if str(error) != self._logged_error:
-                self._logged_error = str(error)
-                log.warning("new certificates cannot be read; keeping the previous ones", reason=self._logged_error)
 
 
 def tls_for(target: str, tls: ChannelTls | None) -> ChannelTls | None:

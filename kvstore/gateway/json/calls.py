@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final, final
 
 from kvstore.errors import STOPPED, UPLOAD_DROPPED, Code, KvError
@@ -38,15 +38,18 @@ class JsonCalls:
 
     async def next_message(self, messages: AsyncIterator[bytes]) -> bytes | None:
         """Return the next message, or None at the end. Raises KvError, also when the member stops."""
-        if not self._is_stopping:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None) as interrupt:
-                    self._interrupts.add(interrupt)
-                    try:
-                        return await anext(messages, None)
-                    finally:
-                        self._interrupts.discard(interrupt)
-        raise STOPPED.fresh()
+        if self._is_stopping:
+            raise STOPPED.fresh()
+
+        interrupt = asyncio.timeout(None)
+        self._interrupts.add(interrupt)
+        try:
+            async with interrupt:
+                return await anext(messages, None)
+        except TimeoutError:
+            raise STOPPED.fresh() from None
+        finally:
+            self._interrupts.discard(interrupt)
 
     async def call_unary(self, route: Route, document: bytes, origin: Origin) -> bytes:
         """Call a unary RPC and return its response as JSON. Raises KvError."""
@@ -69,8 +72,7 @@ class JsonCalls:
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield the encoded requests of a stream. For an RPC with a single request, an empty body is an empty request.
 
-        Raises KvError if a request is invalid. etcd's own routes behave as in etcd: if a request other than the first
-        is invalid, no more requests are read, but no error is raised and the responses continue.
+        Raises KvError if a request is invalid.
         """
         documents = Documents(self.document_bytes_max)
         is_first = True
@@ -89,8 +91,7 @@ class JsonCalls:
             if rest or not route.client_streaming:
                 yield await self._encode_request(route, rest)
         except KvError as error:
-            only_closes_input = not is_first and route.method.startswith("/etcdserverpb.")
-            if only_closes_input and error != UPLOAD_DROPPED:
+            if not is_first and _only_closes_input(route, error):
                 return
             if route.client_streaming and error.code == Code.INVALID_ARGUMENT:
                 raise KvError(Code.UNKNOWN, error.message) from None  # the code that etcd sends
@@ -105,6 +106,11 @@ class JsonCalls:
         if len(encoded) > self._message_bytes_max:
             raise too_large(len(encoded), self._message_bytes_max)
         return encoded
+
+
+def _only_closes_input(route: Route, error: KvError) -> bool:
+    """Whether the responses of an open stream continue after an invalid request, as they do on etcd's own routes."""
+    return route.method.startswith("/etcdserverpb.") and error != UPLOAD_DROPPED
 
 
 async def _prepend(first: bytes | None, others: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

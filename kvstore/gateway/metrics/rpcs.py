@@ -1,7 +1,7 @@
 """Metrics about clients and their RPCs, from the counters of the RPC servers (kvstore/rpc/server/counts.py)."""
 
+from collections import Counter
 from collections.abc import Iterable
-from operator import attrgetter
 from typing import Final
 
 from prometheus_client.metrics_core import Metric
@@ -9,7 +9,7 @@ from prometheus_client.metrics_core import Metric
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import Code
 from kvstore.gateway.metrics.families import counter, counters, gauge, histograms, short_counter
-from kvstore.rpc.server.counts import Counts, MethodCounts
+from kvstore.rpc.server.counts import Counts, MethodCounts, Traffic
 
 METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 CODE_NAMES: Final = {code: code.go_name for code in Code} | {Code.OK: "OK", Code.CANCELLED: "Canceled"}
@@ -32,21 +32,24 @@ def _response_memory_metrics(budget: ResponseBudget) -> Iterable[Metric]:
 
 def _method_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     methods = {_method_labels(total.kind, total.path): total for total in served}
-    for name, text, count_of in (
-        ("started", "Total number of RPCs started on the server.", attrgetter("started")),
-        (
-            "msg_received",
-            "Total number of RPC stream messages received on the server.",
-            attrgetter("received_messages"),
-        ),
-        ("msg_sent", "Total number of gRPC stream messages sent by the server.", attrgetter("sent_messages")),
-    ):
-        yield counters(
-            f"grpc_server_{name}_total",
-            text,
-            METHOD_LABELS,
-            {method: count_of(total) for method, total in methods.items()},
-        )
+    yield counters(
+        "grpc_server_started_total",
+        "Total number of RPCs started on the server.",
+        METHOD_LABELS,
+        {method: total.started for method, total in methods.items()},
+    )
+    yield counters(
+        "grpc_server_msg_received_total",
+        "Total number of RPC stream messages received on the server.",
+        METHOD_LABELS,
+        {method: total.received_messages for method, total in methods.items()},
+    )
+    yield counters(
+        "grpc_server_msg_sent_total",
+        "Total number of gRPC stream messages sent by the server.",
+        METHOD_LABELS,
+        {method: total.sent_messages for method, total in methods.items()},
+    )
 
     # Include codes that never occurred, because rate() misses the first increase of a counter that appears late.
     handled = {}
@@ -70,19 +73,11 @@ def _method_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
 
 def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     traffic = counts.read_traffic()
-    versions = traffic.versions
-    # Calls through the JSON gateway are missing from `versions`. Count them under the version "unknown", as the
-    # difference between all started calls and those that have a version.
-    unary_calls = sum(total.started for total in served if total.kind == "unary")
-    streams = sum(total.started for total in served if total.kind != "unary")
-    for kind, started in (("unary", unary_calls), ("stream", streams)):
-        with_version = sum(calls for (call_kind, _), calls in versions.items() if call_kind == kind)
-        versions[kind, "unknown"] += max(0, started - with_version)
     yield counters(
         "etcd_server_client_requests_total",
         "The total number of client requests per client version.",
         ("type", "client_api_version"),
-        versions,
+        _calls_by_version(traffic, served),
     )
 
     for name, text, value in (
@@ -101,6 +96,21 @@ def _client_metrics(counts: Counts, served: list[MethodCounts]) -> Iterable[Metr
         "The total number of successful learner promotions while this member is leader.",
         _succeeded(served, "Cluster/MemberPromote"),
     )
+
+
+def _calls_by_version(traffic: Traffic, served: list[MethodCounts]) -> Counter[tuple[str, str]]:
+    """Count calls by type and API version. Those that `traffic` misses, as from the JSON gateway, are "unknown"."""
+    missed = {"unary": 0, "stream": 0}
+    for total in served:
+        call_type = "unary" if total.kind == "unary" else "stream"
+        missed[call_type] += total.started
+    for (call_type, _version), calls in traffic.versions.items():
+        missed[call_type] -= calls
+
+    versions = Counter(traffic.versions)
+    for call_type, calls in missed.items():
+        versions[call_type, "unknown"] += max(0, calls)
+    return versions
 
 
 def _method_labels(kind: str, path: str) -> tuple[str, str, str]:

@@ -1,22 +1,24 @@
 """The call objects of the grpc.aio interface.
 
+                     one response       many responses
+    one request      UnaryUnaryCall     UnaryStreamCall
+    many requests    StreamUnaryCall    StreamStreamCall
+
 A call with a response stream is cancelled when its caller drops it, since leaving `async for` early is the usual way to
 stop reading. So only the caller may hold a reference to the call object; the session refers only to the stream behind
 it.
 """
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Generator, Iterable
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeAlias, TypeVar, final
+from collections.abc import AsyncIterable, AsyncIterator, Generator, Iterable
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
 
 from kvstore.errors import Code
+from kvstore.rpc.client.base_call import Call
 from kvstore.rpc.client.response_stream import ResponseStream
 from kvstore.rpc.client.stream import FINISHED, OK, Stream
 from kvstore.rpc.client.unary_response import UnaryResponse
 from kvstore.rpc.lazy_log import LazyLogger
-
-if TYPE_CHECKING:
-    import grpc.aio
 
 log = LazyLogger(__name__)
 
@@ -35,92 +37,7 @@ def usage_error(text: str) -> Exception:
     return UsageError(text)
 
 
-class Call(Generic[S]):
-    """The base class of all calls."""
-
-    # The slots of all subclasses are declared here, because a class cannot have two bases that both add slots.
-    __slots__ = ("__weakref__", "_has_request_iterator", "_is_iterated", "_stream")
-
-    _has_request_iterator: bool
-    # True if responses are read by `async for`, False if by `read`, None before the first read
-    _is_iterated: bool | None
-
-    def __init__(self, stream: S) -> None:
-        self._stream = stream
-
-    def cancel(self) -> bool:
-        return self._stream.cancel()
-
-    def cancelled(self) -> bool:
-        return self._stream.code is Code.CANCELLED
-
-    def done(self) -> bool:
-        return self._stream.code is not None
-
-    def time_remaining(self) -> float | None:
-        stream = self._stream
-        if stream.timeout is None:
-            return None
-        return max(stream.deadline - stream.method.loop.time(), 0.0)
-
-    def add_done_callback(self, callback: "Callable[[Any], None]") -> None:
-        stream = self._stream
-        if stream.code is not None:
-            callback(self)
-            return
-        if stream.callbacks is None:
-            stream.callbacks = []
-        stream.callbacks.append(lambda: callback(self))
-
-    async def initial_metadata(self) -> "grpc.aio.Metadata":
-        from kvstore.rpc.client.grpc_types import metadata_of
-
-        stream = self._stream
-        while stream.response_headers is None and stream.code is None:
-            await stream.header_waiter()
-        return metadata_of(stream.response_headers)
-
-    async def trailing_metadata(self) -> "grpc.aio.Metadata":
-        from kvstore.rpc.client.grpc_types import metadata_of
-
-        stream = await self._wait_for_status()
-        return metadata_of(stream.trailers)
-
-    async def code(self) -> "grpc.StatusCode":
-        from kvstore.rpc.client.grpc_types import STATUS
-
-        stream = await self._wait_for_status()
-        assert stream.code is not None
-        return STATUS[stream.code]
-
-    async def details(self) -> str:
-        return (await self._wait_for_status()).details
-
-    async def debug_error_string(self) -> str:
-        stream = await self._wait_for_status()
-        return "" if stream.code is OK else stream.debug_string()
-
-    async def wait_for_connection(self) -> None:
-        stream = self._stream
-        while stream.session is None and stream.code is None:
-            await stream.waiter()
-        if stream.code is not None and stream.code is not OK:
-            raise stream.error()
-
-    async def _wait_for_status(self) -> S:
-        stream = self._stream
-        while stream.code is None:
-            await stream.waiter()
-        return stream
-
-    def __repr__(self) -> str:
-        stream = self._stream
-        if stream.code is None:
-            return f"<{type(self).__name__} of {stream.method.path}, in progress>"
-        return f"<{type(self).__name__} of {stream.method.path}: StatusCode.{stream.code.name}, {stream.details!r}>"
-
-
-class _Writing(Call[S]):
+class _ManyRequests(Call[S]):
     """A call with a request stream, fed from an iterator or by `write`."""
 
     __slots__ = ()
@@ -192,7 +109,7 @@ async def _send_all(stream: Stream, requests: Requests) -> None:
         stream.half_close()
 
 
-class _Awaiting(Call[UnaryResponse]):
+class _OneResponse(Call[UnaryResponse]):
     """A call with a single response. Awaiting the call returns the response."""
 
     __slots__ = ()
@@ -210,7 +127,7 @@ class _Awaiting(Call[UnaryResponse]):
         raise stream.error()
 
 
-class _Reading(Call[ResponseStream]):
+class _ManyResponses(Call[ResponseStream]):
     """A call with a response stream, consumed by `async for` or `read`."""
 
     __slots__ = ()
@@ -234,7 +151,7 @@ class _Reading(Call[ResponseStream]):
 
     def __aiter__(self) -> AsyncIterator[Any]:
         self._keep_to_one_style(is_iterated=True)
-        return _Responses(self)
+        return _ResponseIterator(self)
 
     async def read(self) -> Any:
         """Return the next response, or `grpc.aio.EOF` if the call has finished successfully."""
@@ -290,10 +207,10 @@ class _Reading(Call[ResponseStream]):
 
 
 @final
-class _Responses(AsyncIterator[Any]):
+class _ResponseIterator(AsyncIterator[Any]):
     __slots__ = ("_call",)
 
-    def __init__(self, call: _Reading) -> None:
+    def __init__(self, call: _ManyResponses) -> None:
         self._call = call
 
     async def __anext__(self) -> Any:
@@ -301,20 +218,20 @@ class _Responses(AsyncIterator[Any]):
 
 
 @final
-class UnaryUnaryCall(_Awaiting):
+class UnaryUnaryCall(_OneResponse):
     __slots__ = ()
 
 
 @final
-class UnaryStreamCall(_Reading):
+class UnaryStreamCall(_ManyResponses):
     __slots__ = ()
 
 
 @final
-class StreamUnaryCall(_Writing[UnaryResponse], _Awaiting):
+class StreamUnaryCall(_ManyRequests[UnaryResponse], _OneResponse):
     __slots__ = ()
 
 
 @final
-class StreamStreamCall(_Writing[ResponseStream], _Reading):
+class StreamStreamCall(_ManyRequests[ResponseStream], _ManyResponses):
     __slots__ = ()

@@ -78,7 +78,8 @@ class Connector:
         """Start a call on a connection. Without one, queue the call and connect, or fail it if it may not wait."""
         session = self._session
         if session is not None:
-            if len(session.streams) >= session.streams_max and self._try_overflow(stream):
+            is_full = len(session.streams) >= session.streams_max
+            if is_full and self._try_overflow(stream):
                 return
             if session.take_call(stream):
                 return
@@ -90,8 +91,7 @@ class Connector:
         if self.state is State.SHUTDOWN:
             stream.end(Code.CANCELLED, "Channel closed!")
             return
-        stream.has_waited = True
-        self._waiting_calls[stream] = None
+        self._queue_call(stream)
         self.connect()
 
     def _try_overflow(self, stream: Stream) -> bool:
@@ -101,16 +101,18 @@ class Connector:
             if has_room and session.take_call(stream):
                 return True
 
-        may_add_connection = (
-            len(self._sessions) < self._options.connections_max and self._loop.time() >= self._no_extra_before
-        )
-        if not may_add_connection or self.state is State.SHUTDOWN:
+        if self.state is State.SHUTDOWN or len(self._sessions) >= self._options.connections_max:
             return False
-        stream.has_waited = True
-        self._waiting_calls[stream] = None
+        if self._loop.time() < self._no_extra_before:
+            return False
+        self._queue_call(stream)
         if self._extra_task is None:
             self._extra_task = self._loop.create_task(self._connect_extra())
         return True
+
+    def _queue_call(self, stream: Stream) -> None:
+        stream.has_waited = True
+        self._waiting_calls[stream] = None
 
     def _unfinished_streams(self) -> list[Stream]:
         streams = list(self._waiting_calls)
@@ -141,26 +143,31 @@ class Connector:
     async def close(self, grace: float | None) -> None:
         self._set_state(State.SHUTDOWN)
         if grace:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(grace):
-                    for stream in self._unfinished_streams():
-                        while stream.code is None:
-                            await stream.waiter()
-
+            await self._wait_for_calls(grace)
         for stream in self._unfinished_streams():
             stream.cancel()
 
         self._session = None
+        self._stop_connecting()
+        for session in list(self._sessions):
+            session.flush()  # sends the resets of the cancelled calls
+            session.close("Channel closed!")
+        self._deadlines.close()
+
+    async def _wait_for_calls(self, grace: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(grace):
+                for stream in self._unfinished_streams():
+                    while stream.code is None:
+                        await stream.waiter()
+
+    def _stop_connecting(self) -> None:
         if self._retry_timer is not None:
             self._retry_timer.cancel()
         self._dialer.close()
         for task in (self._connect_task, self._replace_task, self._extra_task):
             if task is not None:
                 task.cancel()
-        for session in list(self._sessions):
-            session.flush()  # sends the resets of the cancelled calls
-            session.close("Channel closed!")
-        self._deadlines.close()
 
     def _set_state(self, state: State) -> None:
         if state is self.state or self.state is State.SHUTDOWN:

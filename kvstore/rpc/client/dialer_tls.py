@@ -8,7 +8,8 @@ from typing import Any, Final, cast, final
 
 from kvstore.rpc.address import host_of
 from kvstore.rpc.client.session import ClientSession
-from kvstore.rpc.tls import RELOAD_SECONDS, ChannelTls, LiveTls
+from kvstore.rpc.live_tls import RELOAD_SECONDS, LiveTls
+from kvstore.rpc.tls import ChannelTls
 
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
 # sent, and gRPC servers never send close_notify.

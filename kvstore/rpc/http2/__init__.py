@@ -5,6 +5,7 @@ streams.py       opens, feeds and resets streams
 flood_limit.py   limits the rate of useless frames
 outbox.py        queues outgoing frames under flow control
 headers.py       decodes and caches request headers; fields.py validates them
+key_header.py    finds the idempotency key among the headers
 hpack.py         header compression, with huffman.py
 frames.py        protocol constants
 """

@@ -7,33 +7,15 @@ headers. If the key comes last and is not indexed, as from our own client, the r
 
 from typing import Final, final
 
-from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX, warn_of_empty_key
 from kvstore.rpc.http2.fields import SharedFields
 from kvstore.rpc.http2.hpack import Decoder
-from kvstore.rpc.http2.huffman import decode_huffman
+from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER, KEY_PREFIXES, decode_short_string, is_short_string, pop_key
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header
 
 CACHE_BYTES_MAX: Final = 8 * 1024  # for each connection
-IDEMPOTENCY_HEADER: Final = IDEMPOTENCY_KEY.encode()
 
 _TIMEOUT_HEADER: Final = b"grpc-timeout"
 _OVERLONG_TIMEOUT_BYTES: Final = 32
-
-# The parts of the first byte of an HPACK string.
-_HUFFMAN_FLAG: Final = 0x80
-_LENGTH_MASK: Final = 0x7F
-
-# The HPACK encodings with which the header of the idempotency key can begin.
-_NOT_INDEXED: Final = b"\x00"
-_NEVER_INDEXED: Final = b"\x10"
-_PLAIN_NAME: Final = bytes([len(IDEMPOTENCY_HEADER)]) + IDEMPOTENCY_HEADER
-_HUFFMAN_NAME: Final = bytes.fromhex("8b3485a6b3a4b513d2dd4beb")  # the same name and its length, Huffman-coded
-_KEY_PREFIXES: Final = [
-    _NOT_INDEXED + _PLAIN_NAME,
-    _NOT_INDEXED + _HUFFMAN_NAME,
-    _NEVER_INDEXED + _PLAIN_NAME,
-    _NEVER_INDEXED + _HUFFMAN_NAME,
-]
 
 
 @final
@@ -58,7 +40,7 @@ class HeaderDecoder:
         self._fields_by_headers: dict[tuple[Header, ...], SharedFields] = {}  # a cache that saves the validation
         self._cached_bytes = 0  # the size of both caches
         self._last_fields = SharedFields([])
-        self._key_prefix: bytes | None = None  # the entry of _KEY_PREFIXES that this client has been seen to use
+        self._key_prefix: bytes | None = None  # the entry of KEY_PREFIXES that this client has been seen to use
         self._timeout_position = 0  # where the next header list probably has its timeout
 
     def read(self, block: bytes) -> CallHeaders:
@@ -76,8 +58,8 @@ class HeaderDecoder:
         if self._key_prefix is not None:
             before_key, _, encoded_key = block.rpartition(self._key_prefix)
             keyless = self._by_block.get(before_key)
-            if before_key and keyless is not None and _is_short_string(encoded_key):
-                return CallHeaders(keyless.fields, keyless.timeout, _decode_short_string(encoded_key))
+            if before_key and keyless is not None and is_short_string(encoded_key):
+                return CallHeaders(keyless.fields, keyless.timeout, decode_short_string(encoded_key))
 
         table_changes = self._decoder.changes
         headers = self._decoder.decode(block)
@@ -108,12 +90,12 @@ class HeaderDecoder:
 
     def _cache_without_key(self, block: bytes, call_headers: CallHeaders) -> None:
         """Cache the part of the block that comes before the idempotency key."""
-        for prefix in _KEY_PREFIXES:
+        for prefix in KEY_PREFIXES:
             before_key, _, encoded_key = block.rpartition(prefix)
-            if not before_key or not _is_short_string(encoded_key):
+            if not before_key or not is_short_string(encoded_key):
                 continue
             # Check that the match really is the key's header: the same bytes may occur inside another header's value.
-            if _decode_short_string(encoded_key) == call_headers.key:
+            if decode_short_string(encoded_key) == call_headers.key:
                 self._key_prefix = prefix
                 self._by_block[before_key] = CallHeaders(call_headers.fields, call_headers.timeout)
                 self._cached_bytes += len(before_key) + ENTRY_BYTES
@@ -133,7 +115,7 @@ class HeaderDecoder:
         # If the remaining headers are those of the previous call, there is no key to remove and nothing to look up.
         if headers == self._last_fields.headers:
             return CallHeaders(self._last_fields, timeout)
-        key = _pop_key(headers)
+        key = pop_key(headers)
         self._last_fields = self._fields_by_headers.get(tuple(headers)) or self._validate_and_cache(headers)
         return CallHeaders(self._last_fields, timeout, key)
 
@@ -151,32 +133,3 @@ class HeaderDecoder:
         self._fields_by_headers[tuple(headers)] = fields
         self._cached_bytes += fields.size
         return fields
-
-
-def _is_short_string(data: bytes) -> bool:
-    """Whether the bytes are exactly one non-empty HPACK string whose length fits into its first byte."""
-    length = len(data) - 1
-    if not 0 < length < _LENGTH_MASK:
-        return False
-    declared_length = data[0] & _LENGTH_MASK
-    return declared_length == length
-
-
-def _decode_short_string(data: bytes) -> bytes:
-    """Decode a short HPACK string. Its first byte has the Huffman flag and the length."""
-    return decode_huffman(data[1:]) if data[0] & _HUFFMAN_FLAG else data[1:]
-
-
-def _pop_key(headers: list[Header]) -> bytes:
-    """Remove and return the last idempotency key. An overlong key stays, so that it counts towards the size limit."""
-    for position in range(len(headers) - 1, -1, -1):
-        name, value = headers[position]
-        if name != IDEMPOTENCY_HEADER:
-            continue
-        if not value:
-            warn_of_empty_key()
-        if len(value) > KEY_LENGTH_MAX:
-            return b""
-        del headers[position]
-        return value
-    return b""

@@ -13,7 +13,7 @@ import structlog
 
 from kvstore.common import descriptors
 from kvstore.common.descriptors import Callers
-from kvstore.rpc.tls import LiveTls
+from kvstore.rpc.live_tls import LiveTls
 
 log = structlog.get_logger(__name__)
 

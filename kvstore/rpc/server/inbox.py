@@ -39,7 +39,9 @@ class Inbox:
         """
         if self._read_waiter is None or self._read_waiter.done():
             return False
-        return self.consumer is not None and self.consumer(message)
+        if self.consumer is None:
+            return False
+        return self.consumer(message)
 
     def add(self, messages: list[bytes]) -> None:
         """Queue messages and wake the reader. Raises KvError if the client has sent too much or too little."""
@@ -49,7 +51,8 @@ class Inbox:
             raise SECOND_MESSAGE.fresh()
         if self.unread_bytes > self._bytes_max:
             raise KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is sending faster than the handler reads")
-        if self.is_unary and self.is_complete and not self.unread:
+        is_exhausted = self.is_complete and not self.unread
+        if self.is_unary and is_exhausted:
             raise NO_MESSAGE.fresh()
 
         if self._read_waiter is not None and not self._read_waiter.done():
@@ -65,7 +68,9 @@ class Inbox:
 
         message = self.unread.popleft()
         self.unread_bytes -= len(message)
-        return message if self._deserialize is None else self._deserialize(message)
+        if self._deserialize is None:
+            return message
+        return self._deserialize(message)
 
     async def read_all(self) -> AsyncIterator[Any]:
         while (message := await self.read()) is not EOF:

@@ -8,12 +8,13 @@ import asyncio
 import socket
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NoReturn, final
+from typing import Any, Final, NamedTuple, NoReturn, final
 
 import grpc
 
 from kvstore.common.descriptors import Callers
 from kvstore.errors import STOPPED
+from kvstore.rpc.live_tls import LiveTls
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.accepting import BACKLOG, Listener
 from kvstore.rpc.server.acceptor import Acceptor
@@ -23,9 +24,14 @@ from kvstore.rpc.server.routing import Method
 from kvstore.rpc.server.server_state import ServerState
 from kvstore.rpc.server.sockets import listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
-from kvstore.rpc.tls import LiveTls, ServerTls
+from kvstore.rpc.tls import ServerTls
 
 PATHS_MAX: Final = 1_000  # maximum size of the method cache, since clients can request arbitrary paths
+
+
+class _BoundSocket(NamedTuple):
+    listening: socket.socket
+    tls: ServerTls | None
 
 
 @final
@@ -37,21 +43,26 @@ class _Details(grpc.HandlerCallDetails):
 
 @final
 class Server:
+    """Add methods and ports, and then call `start`. `shared` holds the open connections."""
+
     def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS) -> None:
         """Call this on the loop that will run the server."""
         self.shared = ServerState(options, self._find_method)
         self._options = options
         self._callers = callers
         self._loop = self.shared.loop
+
         self._methods: dict[bytes, Method] = {}  # by path, as registered
         self._resolved: dict[bytes, Method] = {}  # by path; a cache of what the generic handlers returned
         self._generic_handlers: list[Any] = []
+
         # The bound sockets that no Listener has taken over, and that this server must therefore close itself.
-        self._sockets: list[tuple[socket.socket, ServerTls | None]] = []
+        self._sockets: list[_BoundSocket] = []
         self._listeners: list[Listener] = []
         self._relays: Relays | None = None  # optional child processes that accept the connections and handle TLS
+
         self._tls: dict[ServerTls, LiveTls] = {}
-        self._reloading: list[asyncio.Task[NoReturn]] = []
+        self._tls_reload_tasks: list[asyncio.Task[NoReturn]] = []
         self._poll_timer: asyncio.TimerHandle | None = None
         self._stopped: asyncio.Future[None] = self._loop.create_future()
 
@@ -89,42 +100,22 @@ class Server:
         if self._options.relays:
             self._relays = Relays(self._options.relays, ports, BACKLOG, handshake_timeout)
         else:
-            for listening, tls, protocol in ports:
-                live = None if tls is None else self._live_tls_for(tls)
-                listener = Listener(
-                    listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=handshake_timeout
-                )
-                self._listeners.append(listener)
-            self._sockets.clear()
+            self._start_listeners(ports, handshake_timeout)
 
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
-        self._reloading = [self._loop.create_task(live.keep_fresh()) for live in self._tls.values()]
+        self._tls_reload_tasks = [self._loop.create_task(live.keep_fresh()) for live in self._tls.values()]
 
     async def stop(self, grace: float | None) -> None:
         """Refuse new connections and calls. Calls in progress get `grace` seconds and are then cancelled."""
         shared = self.shared
         shared.is_stopping = True
         self._stop_listening()
-        for periodic in (*self._reloading, self._poll_timer):
+        for periodic in (*self._tls_reload_tasks, self._poll_timer):
             if periodic is not None:
                 periodic.cancel()
 
-        for transport in list(shared.accepted):
-            transport.abort()
-        for session in list(shared.sessions):
-            session.drain()
-        # Stop the HTTP/1.1 server before waiting for open streams. That also closes the JSON gateway's streams over
-        # HTTP/2, which would otherwise use up the grace period.
-        if shared.http1 is not None:
-            await shared.http1.stop(grace or 0)
-        if grace:
-            await shared.wait_idle(grace)
-
-        for session in list(shared.sessions):
-            for stream in list(session.streams.values()):
-                stream.stop(STOPPED)
-            session.flush()
-            session.close("the server has stopped")
+        await self._drain_connections(grace)
+        self._close_connections()
         shared.deadlines.close()
         if self._relays is not None:
             await self._relays.stop()
@@ -143,7 +134,7 @@ class Server:
             sockets = listen(address, BACKLOG)
         except OSError as error:
             raise RuntimeError(f"Failed to bind to address {address}: {error.strerror or error}") from error
-        self._sockets += [(listening, tls) for listening in sockets]
+        self._sockets += [_BoundSocket(listening, tls) for listening in sockets]
         return port_of(sockets[0])
 
     def add_method(self, path: str, method: Method) -> None:
@@ -152,6 +143,15 @@ class Server:
         self._methods[key] = method
 
     # Internals
+
+    def _start_listeners(self, ports: list[Port], handshake_timeout: float) -> None:
+        for listening, tls, protocol in ports:
+            live = None if tls is None else self._live_tls_for(tls)
+            listener = Listener(
+                listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=handshake_timeout
+            )
+            self._listeners.append(listener)
+        self._sockets.clear()
 
     def _stop_listening(self) -> None:
         if self._relays is not None:
@@ -164,6 +164,26 @@ class Server:
             remove_file(listening)
             listening.close()
         self._sockets.clear()
+
+    async def _drain_connections(self, grace: float | None) -> None:
+        shared = self.shared
+        for transport in list(shared.accepted):
+            transport.abort()
+        for session in list(shared.sessions):
+            session.drain()
+        # Stop the HTTP/1.1 server before waiting for open streams. That also closes the JSON gateway's streams over
+        # HTTP/2, which would otherwise use up the grace period.
+        if shared.http1 is not None:
+            await shared.http1.stop(grace or 0)
+        if grace:
+            await shared.wait_idle(grace)
+
+    def _close_connections(self) -> None:
+        for session in list(self.shared.sessions):
+            for stream in list(session.streams.values()):
+                stream.stop(STOPPED)
+            session.flush()
+            session.close("the server has stopped")
 
     def _find_method(self, path: bytes) -> Method:
         return self._methods.get(path) or self._resolved.get(path) or self._resolve(path)

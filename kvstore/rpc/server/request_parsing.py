@@ -16,7 +16,7 @@ from typing import Final
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import INVALID_CLIENT_API_VERSION, Code, KvError, retry_after
 from kvstore.rpc.http2.fields import SharedFields
-from kvstore.rpc.http2.headers import IDEMPOTENCY_HEADER
+from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER
 from kvstore.rpc.http2.outbox import RESPONSE
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.framing import ACCEPTED, ENCODINGS, IDENTITY

@@ -203,7 +203,7 @@ class ServerSession(Session):
         return self.outbox.queued_bytes + STREAM_BYTES * len(self.streams)
 
     def _abort_if_not_reading(self, unread_bytes: int) -> None:
-        """Disconnect at twice the limit for new calls, which the responses to calls in progress can still reach.
+        """Disconnect a client whose unread responses exceed twice the size at which its new calls are refused.
 
         There is no time limit. As in etcd, a client may pause its reads for as long as the member can spare the memory.
         """
@@ -237,11 +237,15 @@ class ServerSession(Session):
         self.write_now()
         closed = self.connection.streams.closed
         is_only_closed_stream = len(closed) == 1 and closed[0] == stream_id
-        has_other_work = self.outbox.has_more or self._queue_watchers or self.connection.is_finished
-        if is_only_closed_stream and not has_other_work:
-            self._close_streams()  # a flush would only close this stream, so do that directly
-        else:
+        if not is_only_closed_stream or self.outbox.has_more:
             self.schedule_flush()
+            return
+
+        has_work_after_writing = self._queue_watchers or self.connection.is_finished
+        if has_work_after_writing:
+            self.schedule_flush()
+        else:
+            self._close_streams()  # a flush would only close this stream, so do that directly
 
     def write_now(self) -> None:
         """Write the queued responses now, so that this client can read them while other clients are served.
@@ -274,13 +278,17 @@ class ServerSession(Session):
 
         The kernel is queried only if the client is idle and may have unacknowledged data.
         """
-        if self.idle_since > now - POLL_SECONDS:
+        has_recent_data = self.idle_since > now - POLL_SECONDS
+        if has_recent_data:
             self._liveness.mark_reachable()
-        elif self.sent_bytes != self._acknowledged_bytes and self._transport is not None:
-            if self._liveness.poll_unreachable(self._transport, now):
-                self.abort("the client's machine is unreachable")
-            elif not self._liveness.awaits_ack:
-                self._acknowledged_bytes = self.sent_bytes
+            return
+        if self._transport is None or self.sent_bytes == self._acknowledged_bytes:
+            return
+
+        if self._liveness.poll_unreachable(self._transport, now):
+            self.abort("the client's machine is unreachable")
+        elif not self._liveness.awaits_ack:
+            self._acknowledged_bytes = self.sent_bytes
 
     def lost(self, reason: str) -> None:
         """Called once, when the socket has closed."""

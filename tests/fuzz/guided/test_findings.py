@@ -4,8 +4,8 @@ import pytest
 
 from kvstore.backup.etcd import schema
 from kvstore.pb.tasks_pb2 import LedgerTotals
-from kvstore.rpc.http2.headers import IDEMPOTENCY_HEADER
 from kvstore.rpc.http2.hpack import encode
+from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER
 from raft.storage.record import RecordType
 from tests.fuzz.guided.support import CUT
 from tests.fuzz.guided.targets import backup, gateway_json, hpack, http1, raft_log, snapshot

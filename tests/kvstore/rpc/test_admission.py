@@ -54,7 +54,7 @@ async def test_only_certificates_for_an_allowed_host_are_admitted(listener: Open
 async def test_revoked_certificate_is_rejected_without_a_restart(
     listener: Opened, own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.rpc.tls.RELOAD_SECONDS", 0.02)
+    monkeypatch.setattr("kvstore.rpc.live_tls.RELOAD_SECONDS", 0.02)
     crl = own.revoke()
     port, ask = await listener(tls_of(own, crl_file=crl))
     other = own.authority.sign("other-client")

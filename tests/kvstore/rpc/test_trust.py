@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, make_channel, make_server
 from kvstore.rpc.http2.frames import PREFACE
-from kvstore.rpc.tls import LiveTls
+from kvstore.rpc.live_tls import LiveTls
 from kvstore.services import health
 from tests.kvstore.rpc import tls_listeners
 from tests.kvstore.rpc.tls_listeners import CHECK, Opened, ask_grpc, tls_of
@@ -29,7 +29,7 @@ SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 
 @pytest.fixture(autouse=True)
 def quick_reloads(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("tls", "client.dialer_tls"):
+    for module in ("live_tls", "client.dialer_tls"):
         monkeypatch.setattr(f"kvstore.rpc.{module}.RELOAD_SECONDS", 0.02)
 
 

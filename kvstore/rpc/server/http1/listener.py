@@ -7,10 +7,11 @@ from typing import final
 from kvstore.common.descriptors import Callers
 from kvstore.common.urls import is_secure
 from kvstore.rpc.address import host_port
+from kvstore.rpc.live_tls import LiveTls
 from kvstore.rpc.server.accepting import Listener
 from kvstore.rpc.server.http1.handover import Http1Handover
 from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file
-from kvstore.rpc.tls import LiveTls, ServerTls
+from kvstore.rpc.tls import ServerTls
 
 
 @final

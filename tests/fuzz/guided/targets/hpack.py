@@ -6,8 +6,9 @@ Both must return the same headers as the hpack library, and reject the blocks th
 import hpack
 
 from kvstore.rpc.http2.frames import Violation
-from kvstore.rpc.http2.headers import IDEMPOTENCY_HEADER, CallHeaders, HeaderDecoder
+from kvstore.rpc.http2.headers import CallHeaders, HeaderDecoder
 from kvstore.rpc.http2.hpack import Decoder, encode
+from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header
 from tests.fuzz.guided.support import CUT
 
