@@ -5,7 +5,7 @@ from typing import Final, final
 
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.http2.frames import PREFACE
-from kvstore.rpc.server.server_state import ServerState
+from kvstore.rpc.server.connection.server_state import ServerState
 from kvstore.rpc.server.session import ServerSession
 
 _NO_HTTP1: Final = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"

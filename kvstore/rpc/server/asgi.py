@@ -13,8 +13,8 @@ import structlog
 
 from kvstore.errors import UPLOAD_DROPPED, KvError
 from kvstore.rpc.http2.frames import Reason
-from kvstore.rpc.server.request_parsing import RequestHead
-from kvstore.rpc.server.routing import Method, ServerStream
+from kvstore.rpc.server.connection.request_parsing import RequestHead
+from kvstore.rpc.server.connection.routing import Method, ServerStream
 from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire.deadlines import NO_BUCKET
 from kvstore.rpc.wire.framing import PART_BYTES

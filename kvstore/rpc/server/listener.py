@@ -18,12 +18,12 @@ from kvstore.rpc.live_tls import LiveTls
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.accepting import BACKLOG, Listener
 from kvstore.rpc.server.acceptor import Acceptor
-from kvstore.rpc.server.handlers import HandlerMethod
+from kvstore.rpc.server.connection.routing import Method
+from kvstore.rpc.server.connection.server_state import ServerState
+from kvstore.rpc.server.connection.tcp_liveness import POLL_SECONDS
+from kvstore.rpc.server.handlers.method import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
-from kvstore.rpc.server.routing import Method
-from kvstore.rpc.server.server_state import ServerState
 from kvstore.rpc.server.sockets import listen, port_of, remove_file
-from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import ServerTls
 
 PATHS_MAX: Final = 1_000  # maximum size of the method cache, since clients can request arbitrary paths

@@ -17,15 +17,15 @@ from kvstore.rpc.address import host_port
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server.asgi import AsgiMethod
 from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
-from kvstore.rpc.server.bidi_streams import FastPathStream, StreamMethod
 from kvstore.rpc.server.counts import Counts, Traffic
+from kvstore.rpc.server.fast_path.bidi_streams import FastPathStream, StreamMethod
+from kvstore.rpc.server.fast_path.unary_calls import UnaryMethod
 from kvstore.rpc.server.gate import Gate
 from kvstore.rpc.server.generated import UnknownMethods, WrappingRegistry
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.listener import Server
 from kvstore.rpc.server.local import LocalMethods
 from kvstore.rpc.server.sockets import bound_url, can_listen
-from kvstore.rpc.server.unary_calls import UnaryMethod
 
 
 @final

@@ -6,7 +6,7 @@ A refusal costs almost as much as a small request, so refusing alone would prote
 2. If a client is refused often, its refusals are delayed. This slows down a client that waits for responses. Its
    connection is still read as usual, because it also carries lease renewals.
 3. If a client keeps sending while thousands of its refusals are delayed, its connections are read slowly
-   (slow_reading.py).
+   (connection/slow_reading.py).
 
 The messages of streams cannot be refused, so only the third stage applies to them.
 

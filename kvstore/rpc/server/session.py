@@ -13,17 +13,17 @@ from kvstore.errors import Code, KvError
 from kvstore.rpc.http2.connection import Connection
 from kvstore.rpc.http2.frames import Violation
 from kvstore.rpc.http2.headers import CallHeaders
-from kvstore.rpc.server.api_versions import CallsBegun
+from kvstore.rpc.server.connection.api_versions import CallsBegun
+from kvstore.rpc.server.connection.ping_ack import DelayedPingAck
+from kvstore.rpc.server.connection.ping_limit import PingLimit
+from kvstore.rpc.server.connection.request_parsing import failure_response
+from kvstore.rpc.server.connection.routing import RefusedError, Route, ServerStream
+from kvstore.rpc.server.connection.server_state import ServerState
+from kvstore.rpc.server.connection.slow_reading import SlowReader
+from kvstore.rpc.server.connection.tcp_liveness import POLL_SECONDS, TcpLiveness
+from kvstore.rpc.server.connection.tls_identity import auth_context
+from kvstore.rpc.server.connection.uploads import Uploads
 from kvstore.rpc.server.contexts import common_name
-from kvstore.rpc.server.ping_ack import DelayedPingAck
-from kvstore.rpc.server.ping_limit import PingLimit
-from kvstore.rpc.server.request_parsing import failure_response
-from kvstore.rpc.server.routing import RefusedError, Route, ServerStream
-from kvstore.rpc.server.server_state import ServerState
-from kvstore.rpc.server.slow_reading import SlowReader
-from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
-from kvstore.rpc.server.tls_identity import auth_context
-from kvstore.rpc.server.uploads import Uploads
 from kvstore.rpc.wire.session import KEEPALIVE, Session
 
 FLUSH_BYTES_MAX: Final = 1 << 20  # maximum bytes per flush, so that a fast reader cannot monopolize the event loop

@@ -12,7 +12,7 @@ from kvstore.rpc.address import UNIX, host_port, is_unix, split
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # errors for an address that this machine lacks
 
 # TCP keepalive detects an unreachable client on an idle connection, since our HTTP/2 pings are hours apart. For a
-# connection with unacknowledged data, see tcp_liveness.py.
+# connection with unacknowledged data, see connection/tcp_liveness.py.
 IDLE_SECONDS: Final = 10  # the idle time before the first keepalive probe
 PROBE_SECONDS: Final = 3  # the time between probes
 PROBES: Final = 4  # unanswered probes before the connection is closed; several, since a packet may get lost

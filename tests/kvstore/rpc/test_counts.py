@@ -148,7 +148,7 @@ async def test_calls_to_generated_servicers_are_counted(served: Any) -> None:
 
 async def test_calls_are_counted_by_client_api_version(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call carries its client's version. Invalid versions, and versions beyond the limit, count as unknown."""
-    monkeypatch.setattr("kvstore.rpc.server.api_versions.VERSIONS_MAX", 5)
+    monkeypatch.setattr("kvstore.rpc.server.connection.api_versions.VERSIONS_MAX", 5)
     served = Served("native")
     [url] = await served.server.start(["http://127.0.0.1:0"])
 

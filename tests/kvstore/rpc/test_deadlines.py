@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvstore.rpc.server.unary_calls import UnaryCall
+from kvstore.rpc.server.fast_path.unary_calls import UnaryCall
 from tests.kvstore.rpc import raw
 from tests.kvstore.rpc.ends import Ends, Status, echo, error_of, method, soon
 from tests.support.waiting import growing_timeouts, until

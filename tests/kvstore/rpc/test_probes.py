@@ -1,7 +1,7 @@
 """Tests when the native server acknowledges the pings with which grpc-go estimates the bandwidth."""
 
 from kvstore.rpc.http2.connection import BANDWIDTH_PING
-from kvstore.rpc.server import ping_ack
+from kvstore.rpc.server.connection import ping_ack
 from tests.kvstore.rpc.raw import DATA, PING, Socket, call, frame, headers, message
 
 

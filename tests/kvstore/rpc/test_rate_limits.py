@@ -7,10 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.errors import KvError, retry_after
-from kvstore.rpc.server import postponed_calls, rate_limits, slow_reading
+from kvstore.rpc.server import postponed_calls, rate_limits
+from kvstore.rpc.server.connection import slow_reading
+from kvstore.rpc.server.connection.slow_reading import SlowReader, Turns
 from kvstore.rpc.server.local import LocalCall, Origin
 from kvstore.rpc.server.rate_limits import PROMPT_REFUSALS, Limit, RateLimiter, Sender
-from kvstore.rpc.server.slow_reading import SlowReader, Turns
 from tests.support.waiting import until
 
 RATE = 10

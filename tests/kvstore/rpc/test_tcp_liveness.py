@@ -9,8 +9,8 @@ import struct
 from typing import Any
 
 from kvstore.rpc.server.accepting import Listener
+from kvstore.rpc.server.connection.tcp_liveness import UNREACHABLE_SECONDS, TcpLiveness
 from kvstore.rpc.server.sockets import listen
-from kvstore.rpc.server.tcp_liveness import UNREACHABLE_SECONDS, TcpLiveness
 
 
 class Transport(asyncio.BaseTransport):

@@ -23,9 +23,9 @@ from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.connection.tcp_liveness import TcpLiveness
 from kvstore.rpc.server.http1.slots import ClientWait, Slots, Stall
 from kvstore.rpc.server.http1.writing import WRITE_CHUNK, CoalescingTransport, write_chunk
-from kvstore.rpc.server.tcp_liveness import TcpLiveness
 
 BAD_REQUEST_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"

@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple, Protocol, final
 from kvstore.common.descriptors import Callers, ceiling, http1_ceiling
 from kvstore.errors import Code
 from kvstore.rpc.server.accepting import Refusals
-from kvstore.rpc.server.tcp_liveness import TcpLiveness
+from kvstore.rpc.server.connection.tcp_liveness import TcpLiveness
 
 POLL_SECONDS: Final = 1.0
 UNAVAILABLE: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"

@@ -11,9 +11,9 @@ from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
+from kvstore.rpc.server.connection.tcp_liveness import TcpLiveness
 from kvstore.rpc.server.http1.connection import BAD_REQUEST_RESPONSE
 from kvstore.rpc.server.http1.slots import ClientWait, Slots, Stall
-from kvstore.rpc.server.tcp_liveness import TcpLiveness
 
 
 @final

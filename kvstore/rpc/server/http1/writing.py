@@ -5,7 +5,7 @@ from typing import Any, Final, final
 
 from uvicorn.protocols.http.flow_control import FlowControl
 
-from kvstore.rpc.server.tcp_liveness import TcpLiveness
+from kvstore.rpc.server.connection.tcp_liveness import TcpLiveness
 
 SMALL_BYTES: Final = 16 * 1024  # larger writes are sent separately, because joining would copy them
 # Large bodies are written in pieces of this size. Data that is already in the transport's buffer cannot be dropped when

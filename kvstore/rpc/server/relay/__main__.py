@@ -19,9 +19,9 @@ from kvstore.common.event_loop import loop_factory
 from kvstore.rpc.certificate_policy import Admission
 from kvstore.rpc.live_tls import LiveTls
 from kvstore.rpc.server.accepting import Listener
+from kvstore.rpc.server.connection.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.server.relay import link
 from kvstore.rpc.server.relay.link import DATA, Link, Note, RelayConfig
-from kvstore.rpc.server.tcp_liveness import POLL_SECONDS, TcpLiveness
 from kvstore.rpc.tls import reload_all
 
 REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # written bytes are reported to the member in steps of this size

@@ -8,7 +8,7 @@ from typing import final
 
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import UPLOAD_DROPPED
-from kvstore.rpc.server.routing import ServerStream
+from kvstore.rpc.server.connection.routing import ServerStream
 
 
 @final

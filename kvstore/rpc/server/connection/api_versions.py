@@ -8,8 +8,8 @@ import re
 from collections import Counter
 from typing import Final, final
 
-from kvstore.rpc.server.request_parsing import API_VERSION
-from kvstore.rpc.server.routing import Route
+from kvstore.rpc.server.connection.request_parsing import API_VERSION
+from kvstore.rpc.server.connection.routing import Route
 
 UNKNOWN_VERSION: Final = "unknown"  # the metrics label for a missing or implausible API version
 VERSIONS_MAX: Final = 100  # maximum number of distinct API versions counted, since clients may send anything

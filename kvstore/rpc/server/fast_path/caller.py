@@ -6,8 +6,8 @@ The native server's fast path serves calls without a task for each: see unary_ca
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore.rpc.server.request_parsing import RequestHead
-from kvstore.rpc.server.routing import ServerStream
+from kvstore.rpc.server.connection.request_parsing import RequestHead
+from kvstore.rpc.server.connection.routing import ServerStream
 from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 

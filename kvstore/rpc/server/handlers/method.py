@@ -17,11 +17,11 @@ import grpc.aio
 import structlog
 
 from kvstore.errors import Code, KvError
+from kvstore.rpc.server.connection.request_parsing import RequestHead
+from kvstore.rpc.server.connection.routing import Method, ServerStream
 from kvstore.rpc.server.generated_method import behaviour_of
-from kvstore.rpc.server.handler_stream import HandlerStream
-from kvstore.rpc.server.request_parsing import RequestHead
-from kvstore.rpc.server.routing import Method, ServerStream
-from kvstore.rpc.server.servicer_context import ServicerContext
+from kvstore.rpc.server.handlers.context import ServicerContext
+from kvstore.rpc.server.handlers.stream import HandlerStream
 from kvstore.rpc.server.session import ServerSession
 
 log = structlog.get_logger(__name__)

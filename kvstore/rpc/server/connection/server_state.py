@@ -13,10 +13,10 @@ from collections.abc import Callable
 from typing import Protocol, final
 
 from kvstore.rpc.options import ServerOptions
-from kvstore.rpc.server.api_versions import CallsBegun
+from kvstore.rpc.server.connection.api_versions import CallsBegun
+from kvstore.rpc.server.connection.routing import Method, ServerStream
+from kvstore.rpc.server.connection.slow_reading import Turns
 from kvstore.rpc.server.interface import Http1
-from kvstore.rpc.server.routing import Method, ServerStream
-from kvstore.rpc.server.slow_reading import Turns
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.session import Flusher
 

@@ -11,9 +11,9 @@ import grpc
 import grpc.aio
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.server.handler_stream import HandlerStream
-from kvstore.rpc.server.request_parsing import NO_TIMEOUT
-from kvstore.rpc.server.tls_identity import auth_context
+from kvstore.rpc.server.connection.request_parsing import NO_TIMEOUT
+from kvstore.rpc.server.connection.tls_identity import auth_context
+from kvstore.rpc.server.handlers.stream import HandlerStream
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.metadata import Headers
 

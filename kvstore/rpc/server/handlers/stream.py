@@ -16,9 +16,9 @@ from typing import Any, Final, final
 from kvstore.errors import KvError
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED
-from kvstore.rpc.server.inbox import Inbox
-from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_TIMEOUT, RequestHead, failure_response
-from kvstore.rpc.server.routing import ServerStream
+from kvstore.rpc.server.connection.request_parsing import CUT_MESSAGE, NO_TIMEOUT, RequestHead, failure_response
+from kvstore.rpc.server.connection.routing import ServerStream
+from kvstore.rpc.server.handlers.inbox import Inbox
 from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET

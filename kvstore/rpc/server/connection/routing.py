@@ -14,8 +14,8 @@ from typing import Any, Final, final
 
 from kvstore.errors import KvError
 from kvstore.rpc.http2.headers import CallHeaders
-from kvstore.rpc.server.request_parsing import RequestHead, failure_response, is_grpc, refusal_response
-from kvstore.rpc.server.tls_identity import is_tls
+from kvstore.rpc.server.connection.request_parsing import RequestHead, failure_response, is_grpc, refusal_response
+from kvstore.rpc.server.connection.tls_identity import is_tls
 from kvstore.rpc.wire.metadata import Headers
 
 _HEADERS_TOO_LARGE: Final[Headers] = ((b":status", b"431"),)

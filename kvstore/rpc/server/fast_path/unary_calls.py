@@ -9,10 +9,7 @@ from typing import final
 from kvstore.common.memory_budget import SMALL_BYTES
 from kvstore.errors import RESPONSE_DROPPED, Code, KvError
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, Call, CallHandler
-from kvstore.rpc.server.counts import MethodCounts
-from kvstore.rpc.server.fast_path import FastPathRpc
-from kvstore.rpc.server.gate import CallAdmission, Gate
-from kvstore.rpc.server.request_parsing import (
+from kvstore.rpc.server.connection.request_parsing import (
     CUT_MESSAGE,
     NO_MESSAGE,
     NO_TIMEOUT,
@@ -20,8 +17,11 @@ from kvstore.rpc.server.request_parsing import (
     RequestHead,
     failure_response,
 )
-from kvstore.rpc.server.routing import Method, ServerStream
-from kvstore.rpc.server.server_state import ServerState
+from kvstore.rpc.server.connection.routing import Method, ServerStream
+from kvstore.rpc.server.connection.server_state import ServerState
+from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.fast_path.caller import FastPathRpc
+from kvstore.rpc.server.gate import CallAdmission, Gate
 from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET

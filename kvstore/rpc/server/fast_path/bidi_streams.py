@@ -12,11 +12,11 @@ from kvstore.errors import Code, KvError
 from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED, UNEXPECTED, StreamHandlerFactory
+from kvstore.rpc.server.connection.request_parsing import CUT_MESSAGE, NO_TIMEOUT, RequestHead, failure_response
+from kvstore.rpc.server.connection.routing import Method, ServerStream
 from kvstore.rpc.server.counts import MethodCounts
-from kvstore.rpc.server.fast_path import FastPathRpc
+from kvstore.rpc.server.fast_path.caller import FastPathRpc
 from kvstore.rpc.server.gate import Gate, StreamAdmission
-from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_TIMEOUT, RequestHead, failure_response
-from kvstore.rpc.server.routing import Method, ServerStream
 from kvstore.rpc.server.session import ServerSession
 from kvstore.rpc.wire import metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 
 from kvstore.errors import Code, KvError
-from kvstore.rpc.server.request_parsing import NO_MESSAGE, SECOND_MESSAGE
+from kvstore.rpc.server.connection.request_parsing import NO_MESSAGE, SECOND_MESSAGE
 
 EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 
