@@ -12,7 +12,7 @@ from kvstore.rpc.http2.key_header import IDEMPOTENCY_HEADER
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header
 from tests.fuzz.guided.support import CUT
 
-MODULES = tuple(f"kvstore.rpc.http2.{name}" for name in ("hpack", "huffman", "headers", "fields"))
+MODULES = tuple(f"kvstore.rpc.http2.{name}" for name in ("hpack", "huffman", "headers", "key_header", "fields"))
 WORDS = (b"\x00\x0f" + IDEMPOTENCY_HEADER, b"\x00\x0cgrpc-timeout", b"\x00\x02te", b"\x0f\x0d", b"\x3f\xe1\x1f")
 
 TIMEOUT = b"grpc-timeout"

@@ -35,11 +35,17 @@ from tests.fuzz.guided.support import CUT, Responder, Wire, chunks, run
 MODULES = (
     *(
         f"kvstore.rpc.http2.{name}"
-        for name in ("connection", "fields", "frames", "headers", "outbox", "payloads", "streams")
+        for name in ("connection", "fields", "frames", "headers", "key_header", "outbox", "payloads", "streams")
     ),
     *(
         f"kvstore.rpc.server.{name}"
-        for name in ("request_parsing", "session", "fast_path", "unary_calls", "bidi_streams")
+        for name in (
+            "connection.request_parsing",
+            "session",
+            "fast_path.caller",
+            "fast_path.unary_calls",
+            "fast_path.bidi_streams",
+        )
     ),
     "kvstore.rpc.wire.framing",
 )
