@@ -113,6 +113,7 @@ class KvService:
             call.reply(self._server.header(result.revision) + result.body)
 
     def txn(self, calls: list[Call]) -> None:
+        # Like a plain put, a compare-and-set needs neither parsing nor checks.
         may_skip_checks = self._server.config.max_txn_ops > 0 and not self._server.quota.tight
         if may_skip_checks and all(is_compare_and_set(call.request) for call in calls):
             self._writes.propose(Op.TXN, calls)
@@ -120,8 +121,8 @@ class KvService:
 
         local: Reads = []
         linearizable: Reads = []
-        # `write` proposes the txns that write, and returns those that only read.
-        for call, request in self._writes.propose_unless_read_only(Op.TXN, calls):
+        read_only_txns = self._writes.propose_unless_read_only(Op.TXN, calls)
+        for call, request in read_only_txns:
             if is_serializable(request):
                 local.append((call, request))
             else:
@@ -161,13 +162,13 @@ class KvService:
         """Serve `local` at once, and `linearizable` after a read barrier unless they accept this member's staleness."""
         arrived = Histogram.now()
         server = self._server
-        only_learner = is_only_learner(server)
+        refuses_linearizable = is_only_learner(server)
         waiting: Reads = []
         for read in linearizable:
             call, _ = read
             max_staleness_ms = call.text(MAX_STALENESS)
             if not max_staleness_ms:
-                if only_learner:
+                if refuses_linearizable:
                     call.fail(NOT_SUPPORTED_FOR_LEARNER)
                 else:
                     waiting.append(read)
@@ -195,4 +196,5 @@ class KvService:
         for call, _ in reads:
             call.fail(error)
         ranges = [request for _, request in reads if not isinstance(request, TxnRequest)]
-        REQUESTS["RANGE", False].observe(Histogram.now() - arrived, len(ranges))
+        succeeded = False
+        REQUESTS["RANGE", succeeded].observe(Histogram.now() - arrived, len(ranges))

@@ -144,10 +144,14 @@ class Applier:
         await fail_async("applyBeforeCommit")
         await group.settle()  # waits until RocksDB can take the write without blocking
 
-        if self._may_respond_early(group, has_new_revisions):
+        # Delivering an assigned task reads its message and its consumer's permissions, which this commit may change.
+        has_assignments = len(self.tasks.ledger.assigned) > 0
+        deliveries_must_wait = has_assignments and (has_new_revisions or group.auth.table.enabled)
+        if group.has_data_only and not deliveries_must_wait:  # data is keys and tasks, but not leases, users or members
             # Send assignments and responses before the commit, which takes as long as all the preceding work. That is
             # safe: the entry is durable on a quorum, and no read can run on this member before the commit below.
-            self.tasks.announce_assignments()
+            if has_assignments:
+                self.tasks.announce_assignments()
             if results:
                 self._sinks.results(results)
                 results = []
@@ -158,14 +162,6 @@ class Applier:
         if results:
             self._sinks.results(results)
         self._sinks.applied(entry.index, entry.term)
-
-    def _may_respond_early(self, group: WriteGroup, has_new_revisions: bool) -> bool:
-        """Whether clients and workers may be notified before the group is committed."""
-        if not group.has_data_only:
-            return False  # it changes leases, permissions or members
-        # Delivering an assigned task reads its message and the consumer's permissions from the store.
-        affects_deliveries = has_new_revisions or group.auth.table.enabled
-        return not (affects_deliveries and self.tasks.ledger.assigned)
 
     def _report_changes(self, group: WriteGroup, has_new_revisions: bool) -> None:
         has_auth_changes = bool(group.auth.tokens or group.auth.rows)

@@ -44,8 +44,9 @@ def check_no_duplicate_keys(branch: list[AnyOp]) -> WriteSet:
     """Return what the branch writes. Raises KvError if two of its writes conflict."""
     writes = WriteSet()
     deletes = [op.request_delete_range for op in branch if op.HasField("request_delete_range")]
-    intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in deletes]
-    writes.add_deletes(sorted(intervals))
+    if deletes:
+        intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in deletes]
+        writes.add_deletes(sorted(intervals))
 
     for op in branch:
         if op.HasField("request_txn"):
@@ -55,8 +56,7 @@ def check_no_duplicate_keys(branch: list[AnyOp]) -> WriteSet:
             writes.add_puts(success.puts | failure.puts)
             writes.add_deletes(success.deleted_intervals() + failure.deleted_intervals())
 
-    keys = [written_key(op) for op in branch]
-    writes.add_puts([key for key in keys if key])
+    writes.add_puts([key for key in map(written_key, branch) if key])
     return writes
 
 

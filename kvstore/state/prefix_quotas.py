@@ -2,7 +2,8 @@
 
     prefix "app/" may hold 100 keys; delete keys, or raise the quota
 
-txn_quotas.py checks txns against these limits, and tasks/admission/quotas.py checks queues.
+txn_quotas.py checks txns against these limits, and tasks/admission/quotas.py checks queues. A prefix's *backlog* is
+its unfinished tasks, unread messages and dead letters.
 """
 
 from typing import Final, NamedTuple, final
@@ -20,7 +21,7 @@ RETRY_MS: Final = 1000  # how soon a worker or a subscriber that waits for room 
 
 
 class Limit(NamedTuple):
-    """A limit that a request _exceeds, with the texts from which the error message is built."""
+    """A limit that a request exceeds, with the texts from which the error message is built."""
 
     prefix: bytes
     amount: str  # such as "100 keys"
@@ -38,7 +39,7 @@ class Growth:
         self.size = 0
 
     def exceeded_limit(self) -> Limit | None:
-        """Return the limit that this growth _exceeds, if any."""
+        """Return the limit that this growth exceeds, if any."""
         quota = self._quota
         if self.keys > 0 and _exceeds(quota.used_keys + self.keys, quota.max_keys):
             return _key_limit(self._prefix, f"{quota.max_keys} keys")
@@ -57,16 +58,17 @@ def is_backlog_full(quota: PrefixQuota) -> bool:
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
-    """Raise KvError if a new subscription's offset key _exceeds a quota. Later updates of the key are exempt."""
+    """Raise KvError if a new subscription's offset key exceeds a quota. Later updates of the key are exempt."""
     quotas = group.quotas
+    if quotas is None:
+        return
     key = offset_key(name)
-    if quotas is not None:
-        for prefix in quotas.covering(key):
-            growth = Growth(quotas, prefix)
-            growth.keys = 1
-            growth.size = len(key) + OFFSET_BYTES_MAX
-            if limit := growth.exceeded_limit():
-                raise refusal(quotas, limit)
+    for prefix in quotas.covering(key):
+        growth = Growth(quotas, prefix)
+        growth.keys = 1
+        growth.size = len(key) + OFFSET_BYTES_MAX
+        if limit := growth.exceeded_limit():
+            raise refusal(quotas, limit)
 
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:

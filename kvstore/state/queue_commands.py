@@ -139,7 +139,13 @@ class Tasks:
         self.announce_assignments()
         self._is_announced = False
 
-        events = self._take_events()
+        ledger = self.ledger
+        lifecycle = self.lifecycle
+        events = TaskEvents(ledger.assigned, lifecycle.attempts_to_stop, lifecycle.finished_ids, ledger.flushed_queues)
+        ledger.assigned = []
+        lifecycle.attempts_to_stop = []
+        lifecycle.finished_ids = []
+        ledger.flushed_queues = set()
         for notify in self.on_events:
             notify(events)
 
@@ -154,14 +160,3 @@ class Tasks:
         scan_start = self.timers_from
         earlier_timers = [row for row, value in self._rows.changes.items() if value and TIMERS < row < scan_start]
         self.timers_from = min(earlier_timers, default=scan_start)
-
-    def _take_events(self) -> TaskEvents:
-        """Return the events that the write group has collected, and start collecting anew."""
-        ledger = self.ledger
-        lifecycle = self.lifecycle
-        events = TaskEvents(ledger.assigned, lifecycle.attempts_to_stop, lifecycle.finished_ids, ledger.flushed_queues)
-        ledger.assigned = []
-        lifecycle.attempts_to_stop = []
-        lifecycle.finished_ids = []
-        ledger.flushed_queues = set()
-        return events

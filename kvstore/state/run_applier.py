@@ -3,6 +3,9 @@
 `runs_to_apply` checks the whole entry in advance, so that `RunApplier` can write its puts without further checks. Two
 kinds of request within such an entry still take the general path: a conditional put whose compare fails, and the
 consumer group's request that may trail a run.
+
+A put with an idempotency tag gets a *receipt*, by which a retry is recognised. For each revision, an *origin* tells the
+history which request has created it.
 """
 
 from typing import Final, final
@@ -67,13 +70,11 @@ class RunApplier:
         self._boot = boot
 
     async def try_apply(self, entry: EntryContext, runs: list[Run]) -> bool:
-        """Apply the runs, and store a receipt for each put with an idempotency tag, so that a repeat is recognised.
-
-        Returns False, with nothing changed, if a put is itself a repeat or its idempotency key is out of time.
-        """
-        user_tags: list[bytes] = []
+        """Apply the runs. Returns False, with nothing changed, if a put is a retry or its tag has a bad timestamp."""
+        user_tags: list[bytes] = []  # each idempotency tag, together with its user
         for run in runs:
-            user_tags += user_tags_of(run.idempotency_tags, run.who.user)
+            if run.idempotency_tags:
+                user_tags += user_tags_of(run.idempotency_tags, run.who.user)
         receipt_names = names_if_all_new(self._receipts, user_tags) if user_tags else []
         if receipt_names is None:
             return False
@@ -84,7 +85,9 @@ class RunApplier:
             is_ours = run.member == self._member_id and run.boot == self._boot  # its clients wait on this member
             entry.group.user = run.who.user
             revisions = await self._apply_puts(entry, run, is_ours, time_budget)
-            receipt_revisions += [revisions[index] for index in run.idempotent_puts]
+            for index in run.idempotent_puts:
+                receipt_revisions.append(revisions[index])
+
             if run.trailing_request is not None:
                 result = await self._general_path.apply(entry, run.trailing_request, is_ours)
                 if is_ours:
@@ -100,11 +103,17 @@ class RunApplier:
     async def _apply_puts(self, entry: EntryContext, run: Run, is_ours: bool, time_budget: Budget) -> list[int]:
         """Apply the puts of a run, and return the store's revision after each."""
         group = entry.group
+        cold_reads = group.store.engine.cold
         author = encode_author(run.member, run.who.user)
         revisions: list[int] = []  # not always consecutive, since a put over an expired key first deletes that key
         for index, key in enumerate(run.keys):
             if index % READ_AHEAD == 0:
-                await _prefetch(entry, run.keys[index : index + READ_AHEAD], time_budget)
+                next_keys = run.keys[index : index + READ_AHEAD]
+                if entry.origins:  # no pause is needed before the entry's first write
+                    await time_budget.pause_if_spent()
+                if cold_reads.is_active():  # the rows may be on disk, so threads load them
+                    await cold_reads.warm_for_apply(next_keys)
+                group.read_ahead(next_keys)
 
             condition = run.conditions.get(index) if run.conditions else None
             result: Result | None
@@ -115,7 +124,6 @@ class RunApplier:
                 result = try_compare_and_set(group, [compare], key, run.values[index], is_ours)
 
             if result is not None:
-                # Record for the history which request has created the revision. The general path does that itself.
                 entry.origins.append(encode_plain_origin(group.revision_varint, entry.position, author))
             else:
                 assert condition is not None, "only a failed compare needs the general path"
@@ -128,13 +136,3 @@ class RunApplier:
             if entry.position % _PAUSE_INTERVAL == 0 and time_budget.spent():
                 await time_budget.pause()
         return revisions
-
-
-async def _prefetch(entry: EntryContext, keys: list[bytes], time_budget: Budget) -> None:
-    has_written = len(entry.origins) > 0
-    if has_written:
-        await time_budget.pause_if_spent()
-    cold_reads = entry.group.store.engine.cold
-    if cold_reads.is_active():
-        await cold_reads.warm_for_apply(keys)
-    entry.group.read_ahead(keys)

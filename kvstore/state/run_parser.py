@@ -6,6 +6,8 @@ Only this layout is recognised, and any other entry is left to protobuf:
     Request        member boot sequence [user] [auth_revision] op
     op             [idempotency_tag] put | compare-and-set | a consumer group's dispatch or acknowledgement
 
+A new run begins where the member or the user changes. Puts by the users ann, ann and bob are thus two runs.
+
 The requests of consumer groups are accepted because they usually share their entries with the puts of messages.
 
 `at` is the position of the next byte to read. Truncated data raises IndexError, which `runs_of` catches.
@@ -37,6 +39,7 @@ _AUTH_REVISION_FIELD: Final = 0x28
 _IDEMPOTENCY_FIELD: Final = 0x3A
 
 # The tags of Request.op have two bytes: put is 82 01, txn 92 01, task 82 03, and ack 92 03.
+# `field_bounds` takes a tag of one byte, so it is given the second one, and the first is compared separately.
 _PUT_FIRST_BYTE: Final = 0x82
 _TXN_FIRST_BYTE: Final = 0x92
 _PUT_OR_TXN_SECOND_BYTE: Final = 0x01
@@ -69,7 +72,7 @@ class Run:
     def __init__(self, member: int, boot: int, head: bytes) -> None:
         self.member = member
         self.boot = boot
-        self.head = head  # the bytes that each request of the run begins with
+        self.head = head  # the encoded member and boot, with which each request of the run begins
         self.encoded_who = b""  # the encoded fields `user` and `auth_revision` of each request
         self.who = NOBODY
         self.sequences: list[int] = []
@@ -108,33 +111,33 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
     if end == INVALID:
         return INVALID
 
-    # Continue the last run if the request has the same member and boot.
-    has_open_run = len(runs) > 0 and runs[-1].trailing_request is None
-    if not has_open_run or data[start : start + len(runs[-1].head)] != runs[-1].head:
-        new_run = _read_head(data, start)
-        if new_run is None:
+    # Continue the last run if it has not ended, and the request has the same member and boot.
+    run = runs[-1] if runs and runs[-1].trailing_request is None else None
+    if run is None or data[start : start + len(run.head)] != run.head:
+        run = _read_head(data, start)
+        if run is None:
             return INVALID
-        runs.append(new_run)
-    run = runs[-1]
+        runs.append(run)
 
     sequence, who_start = read_varint(data, start + len(run.head))
     previous_sequence = run.sequences[-1] if run.sequences else 0
-    at = _skip_who(data, who_start)
-    if sequence <= previous_sequence or at == INVALID:
+    op_start = _skip_who(data, who_start)
+    if sequence <= previous_sequence or op_start == INVALID:
         return INVALID
 
     # If neither the request nor the run has a user, there is nothing to slice and compare.
-    is_anonymous = at == who_start and not run.encoded_who
-    if not is_anonymous and data[who_start:at] != run.encoded_who:
-        run = _change_user(runs, data[who_start:at])
-
+    is_anonymous = op_start == who_start and not run.encoded_who
+    if not is_anonymous and data[who_start:op_start] != run.encoded_who:
+        run = _change_user(runs, data[who_start:op_start])
     run.sequences.append(sequence)
-    if data[at + 1] == _TASK_OR_ACK_SECOND_BYTE and _is_of_consumer_group(data, at, end):
+
+    is_task_or_ack = data[op_start + 1] == _TASK_OR_ACK_SECOND_BYTE
+    if is_task_or_ack and _is_of_consumer_group(data, op_start, end):
         run.trailing_request = Request.FromString(data[start:end])
         return end
-    if data[at] == _TXN_FIRST_BYTE:
-        return _add_compare_and_set(run, data, start, at, end)
-    return _add_put(run, data, at, end)
+    if data[op_start] == _TXN_FIRST_BYTE:
+        return _add_compare_and_set(run, data, start, op_start, end)
+    return _add_put(run, data, op_start, end)
 
 
 def _read_head(data: bytes, at: int) -> Run | None:

@@ -49,7 +49,7 @@ _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on ano
 def try_request(group: WriteGroup, tasks: Tasks, request: Request, responds: bool) -> AppliedResult | None:
     """Apply a request in at most one revision of its own, or return None. Do not call this while an alarm is active."""
     table = group.auth.table
-    who = Identity(request.user, request.auth_revision) if table.enabled else None
+    who = Identity(request.user, request.auth_revision) if table.enabled else None  # None may do anything
     try:
         if request.HasField("put"):
             put = request.put
@@ -106,7 +106,8 @@ def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedR
     if _is_plain(group, put):
         return try_compare_and_set(group, request.compare, put.key, put.value, responds)
     delete = success[0].request_delete_range
-    if not delete.key or delete.range_end or delete.prev_kv:
+    deletes_one_key = bool(delete.key) and not delete.range_end
+    if not deletes_one_key or delete.prev_kv:
         return None
     return try_compare_and_set(group, request.compare, delete.key, value=None, responds=responds)
 
@@ -135,8 +136,8 @@ def try_compare_and_set(
         if not holds:
             return None
 
-    group.txns += 1
-    group.txn_succeeded = True
+    group.txns += 1  # for the metrics
+    group.txn_succeeded = True  # for the receipt, if the request has an idempotency key
     if value is None:
         response_tag = txn.RESPONSE_DELETE
         body = _delete(group, key)
@@ -165,11 +166,12 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
     """Apply an increment, or a put whose only option is a TTL."""
     key = written_key(op)
     is_put = op.HasField("request_put")
-    if is_put:
-        if not _is_plain(group, op.request_put):
-            return None
-    elif not key or has_quota(group, key):
+    if not key:
+        return None  # it is neither a put nor an increment
+    is_simple = _is_plain(group, op.request_put) if is_put else not has_quota(group, key)
+    if not is_simple:
         return None
+
     may_have_expired = group.expired_until() != 0
     if may_have_expired and group.get_unexpired(key) != group.get_latest(key):
         return None  # the key has expired, and must be deleted first
@@ -180,5 +182,5 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
         body = b""
     else:
         body = increment(group, op.request_increment)
-    group.end_request()
+    group.end_request()  # closes the revision
     return AppliedResult(group.current_revision, body)

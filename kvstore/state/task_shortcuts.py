@@ -28,7 +28,8 @@ def try_submit(
     """Create a single task that comes without a txn, is in no task group, and has no unique key."""
     request = command.submit
     new_tasks = request.tasks
-    if request.HasField("txn") or request.HasField("keys_txn") or len(new_tasks) != 1:
+    has_txn = request.HasField("txn") or request.HasField("keys_txn")
+    if has_txn or len(new_tasks) != 1:
         return None
     if not _is_admitted(group, lifecycle, command, new_tasks, who):
         return None
@@ -37,13 +38,16 @@ def try_submit(
     is_in_task_group = request.HasField("part") or task.then != "" or task.waits_for != 0
     if is_in_task_group or task.unique_key:
         return None
+
     # The general path checks the limit on queues, also for the queue of a failure handler.
     has_failure_handler = lifecycle.level >= LEVEL_TASK_INDEX and task.HasField("on_failure")
     if task.queue not in lifecycle.ledger.queues or has_failure_handler:
         return None
+
     # The general path also deals with ids that are taken.
     is_id_taken = lifecycle.has_task(task.id)
     if not is_id_taken and lifecycle.isolates_queues(group):
+        # After an earlier clash with another queue, the task may be stored under a different id.
         is_id_taken = id_in_queue(lifecycle.rows, task.queue, task.id) != task.id
     if is_id_taken:
         return None
@@ -59,7 +63,8 @@ def try_complete(
     """Complete a task or record a workflow step (a checkpoint), if that comes without a txn and follow-up tasks."""
     request = command.complete
     new_tasks = request.tasks
-    if request.HasField("txn") or request.HasField("keys_txn") or new_tasks:
+    has_txn = request.HasField("txn") or request.HasField("keys_txn")
+    if has_txn or new_tasks:
         return None
     if not _is_admitted(group, lifecycle, command, new_tasks, who):
         return None
@@ -67,15 +72,14 @@ def try_complete(
     now = group.entry_time
     if request.HasField("checkpoint"):
         attempt, journal_head = appends.find_run(lifecycle, request)
-        is_new_step = request.checkpoint.HasField("entry") and appends.is_new(
-            lifecycle, journal_head, request.checkpoint
-        )
+        step = request.checkpoint
+        is_new_step = step.HasField("entry") and appends.is_new(lifecycle, journal_head, step)
         if not is_new_step:
             return None
         response = appends.append(lifecycle, attempt, journal_head, request, now).SerializeToString()
     else:
         if attempts.current_attempt(lifecycle, request.id, request.token) is None:
-            return None
+            return None  # the attempt has already ended
         unread_signals = attempts.finish(lifecycle, request, now)
         response = attempts.COMPLETED
         if unread_signals:

@@ -3,7 +3,7 @@
 A list has one of two orders:
 
     newest first   page_by_time.py reads the index of tasks. Only this order can filter by name, parent, time and text.
-    by id          page_by_id.py reads the tasks themselves. To avoid reading all, it gets only the `_Candidates`.
+    by id          page_by_id.py reads the tasks themselves. To avoid reading all, it gets only the `Candidates`.
 
 If a task's id is already taken in another queue, the task is stored under a *qualified* id: "order-1" then becomes
 "kvstore/id/QUEUE_HASH/order-1". The prefix "order-" must find both.
@@ -11,13 +11,12 @@ If a task's id is already taken in another queue, the task is stored under a *qu
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
-from functools import cache, partial
-from typing import Final, NamedTuple, final
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, final
 
-from kvstore.auth.table import AuthTable, Identity
-from kvstore.common.reserved import QUALIFIED_ID, QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes, qualified, qualifier_of
+from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.task_rules import qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import (
@@ -31,9 +30,10 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, check_unchanged
+from kvstore.services.tasks.candidates import CandidateFinder, Candidates
 from kvstore.services.tasks.checks import bad_request
 from kvstore.services.tasks.cursors import Cursors
-from kvstore.services.tasks.page import LISTED_MAX, ListQuery, Page
+from kvstore.services.tasks.page import LISTED_MAX, ListQuery, Page, queue_permissions
 from kvstore.services.tasks.page_by_id import IdScan
 from kvstore.services.tasks.page_by_time import NewestFirstScan
 from kvstore.services.tasks.search import id_at, search
@@ -43,7 +43,6 @@ from kvstore.state.tasks.commands.indexing import has_index
 from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.reads import list_tasks, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.aliases import read_aliases
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
@@ -55,16 +54,6 @@ INDEX_POLLS: Final = 4
 
 # The prefixes under which the index sorts finished tasks by name. It keeps the tasks that may be pruned apart.
 _FINISHED_BY_NAME: Final = [index.state_rows(state) + index.BY_NAME for state in (DONE + index.PRUNABLE, DONE, FAILED)]
-
-
-class _Candidates(NamedTuple):
-    """The tasks that a list by id has to examine: those with one of the ids, and those with one of the id prefixes."""
-
-    ids: Sequence[str] = ()  # sorted
-    prefixes: Sequence[str] = ()  # sorted
-
-
-_ALL_TASKS: Final = _Candidates(prefixes=[""])
 
 
 @final
@@ -97,7 +86,7 @@ class Lists:
 
     async def _newest_first(self, query: ListQuery) -> TaskListResponse:
         check(self._store.auth.refuse_stale(query.who))
-        may_read = _queue_permissions(self._store.auth, query.who)
+        may_read = queue_permissions(self._store.auth, query.who)
         await self._wait_for_index()
         scan = NewestFirstScan(query, matches=partial(_matches, query.request))
         return await scan.run(partial(read_status, self._store), may_read)
@@ -109,7 +98,7 @@ class Lists:
         budget = self._store.budget()
         who = self._server.auth.identify(call)
         check(auth.refuse_stale(who))
-        may_read = _queue_permissions(auth, who)
+        may_read = queue_permissions(auth, who)
         await self._wait_for_index()
 
         names = set[str]()
@@ -142,76 +131,28 @@ class Lists:
 
     async def _by_id(self, query: ListQuery) -> TaskListResponse:
         scan = IdScan(query, self._cursors, matches=partial(_matches, query.request))
-        candidates = await self._find_candidates(query.request, query.who)
+        candidates = await CandidateFinder(query, ids_max=SORTED_MAX).find()
         return await scan.run(partial(self._read_candidates, query.request, candidates))
 
-    async def _find_candidates(self, request: TaskListRequest, who: Identity) -> _Candidates:
-        """Narrow down the tasks that can match the request, as far as that is cheap."""
-        if request.prefix:
-            return await self._prefix_candidates(request, who)
-        if is_subscription(request.queue):
-            return _Candidates(prefixes=_message_prefixes([request.queue]))
-
-        auth = self._store.auth
-        ledger = self._server.tasks.ledger
-        sees_all = not request.queue and auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)) is None
-        if sees_all or not has_index(ledger.totals, self._store.feature_level):
-            return _ALL_TASKS
-
-        may_read = _queue_permissions(auth, who)
-        async with search(self._server, request.queue, request.state) as task_index:
-            ids = await task_index.ids(SORTED_MAX, lambda queue: may_read(queue) and not is_subscription(queue))
-        if ids is None:  # there are too many to sort
-            return _ALL_TASKS
-        if request.queue:
-            return _Candidates(ids)
-        # The index lacks the messages of subscriptions, but their ids have known prefixes.
-        return _Candidates(ids, _message_prefixes(filter(may_read, ledger.queues)))
-
-    async def _prefix_candidates(self, request: TaskListRequest, who: Identity) -> _Candidates:
-        """Return the candidates whose plain or qualified id can match the request's prefix."""
-        prefix = request.prefix
-        if request.queue:
-            return _Candidates(prefixes=sorted([prefix, qualified(request.queue, prefix)]))
-
-        ids = await self._qualified_ids(prefix, who)
-        if ids is None:
-            return _Candidates(prefixes=sorted([prefix, QUALIFIED_ID]))
-        return _Candidates(ids, [prefix])
-
-    async def _qualified_ids(self, prefix: str, who: Identity) -> list[str] | None:
-        """Return the user's qualified ids for a prefix, or None if the index is incomplete or has too many."""
-        if not has_index(self._server.tasks.ledger.totals, self._store.feature_level):
-            return None
-        rows = TaskRows(self._store)
-        row_prefix, _ = read_aliases(rows, prefix)
-        low = row_prefix.removesuffix(b"\0")  # without the terminator, it covers longer ids too
-        aliases = rows.scan(low, schema.after(low), SORTED_MAX + 1)
-        if len(aliases) > SORTED_MAX:
-            return None
-
-        ids = []
-        may_read = _queue_permissions(self._store.auth, who)
-        budget = self._store.budget()
-        for row, _value in aliases:
-            id_suffix, _separator, queue = row.removeprefix(low).decode().partition("\0")
-            if queue and may_read(queue):
-                ids.append(qualified(queue, prefix + id_suffix))
-            await budget.pause_if_spent()
-        return sorted(ids)
-
     def _read_candidates(
-        self, request: TaskListRequest, candidates: _Candidates, after: str, count: int
+        self, request: TaskListRequest, candidates: Candidates, after: str, count: int
     ) -> list[TaskStatus]:
         """Return the next batch of candidates after the id `after`. An empty batch means that there are no more."""
-        by_prefix: list[TaskStatus] = []
-        for prefix in candidates.prefixes:
-            if prefix < after[: len(prefix)]:  # the list is past all ids with this prefix
+        by_prefix = self._read_prefixes(request, candidates.prefixes, after, count)
+        by_id = self._read_ids(candidates.ids, after, count)
+        return _merge_by_id(by_prefix, by_id)
+
+    def _read_prefixes(
+        self, request: TaskListRequest, prefixes: Sequence[str], after: str, count: int
+    ) -> list[TaskStatus]:
+        for prefix in prefixes:
+            is_exhausted = prefix < after[: len(prefix)]  # the list is past all ids with this prefix
+            if is_exhausted:
                 continue
-            by_prefix = list_tasks(self._store, after, count, prefix, request.state)
-            if by_prefix:
-                break
-        return _merge_by_id(by_prefix, self._read_ids(candidates.ids, after, count))
+            batch = list_tasks(self._store, after, count, prefix, request.state)
+            if batch:
+                return batch
+        return []
 
     def _read_ids(self, ids: Sequence[str], after: str, count: int) -> list[TaskStatus]:
         page = Page(count)
@@ -222,11 +163,6 @@ class Lists:
             if page.is_full:
                 break
         return page.tasks
-
-
-def _queue_permissions(auth: AuthTable, who: Identity) -> Callable[[str], bool]:
-    """Return a cached test of whether the user may read a queue."""
-    return cache(lambda queue: refuse_reading_queue(auth, who, queue) is None)
 
 
 def _needs_index(request: TaskListRequest) -> bool:
@@ -244,11 +180,6 @@ def _merge_by_id(first: list[TaskStatus], second: list[TaskStatus]) -> list[Task
     end = min(last_ids, default="")
     by_id = {status.task.id: status for status in first + second}
     return [by_id[id_] for id_ in sorted(by_id) if id_ <= end]
-
-
-def _message_prefixes(queues: Iterable[str]) -> list[str]:
-    names = [queue.removeprefix(SUBSCRIPTION_QUEUE) for queue in queues if is_subscription(queue)]
-    return sorted([prefix for name in names for prefix in message_prefixes(name)])
 
 
 def _no_index_error(reason: str) -> KvError:
@@ -273,7 +204,7 @@ def _matches(request: TaskListRequest, status: TaskStatus, restart_payload: byte
         return False
     if request.name not in ("", task.name) or request.parent not in ("", task.parent.id):
         return False
-    if not _has_prefix(task.id, request.prefix):
+    if request.prefix and not _has_prefix(task.id, request.prefix):
         return False
     if request.only_workflows and not task.is_workflow:
         return False

@@ -1,15 +1,17 @@
 """What both orders of a list of tasks have in common: the query, and the page that it fills."""
 
+from collections.abc import Callable
+from functools import cache
 from typing import Final, NamedTuple, final
 
-from kvstore.auth.table import Identity
+from kvstore.auth.table import AuthTable, Identity
 from kvstore.pb.tasks_pb2 import (
     TaskListRequest,
     TaskStatus,
 )
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
-from kvstore.state.tasks.admission.permissions import refuse_reading_task
+from kvstore.state.tasks.admission.permissions import refuse_reading_queue, refuse_reading_task
 from kvstore.state.tasks.reads import PAGE_BYTES
 
 LISTED_DEFAULT: Final = 100  # tasks per response if the request has no limit
@@ -32,6 +34,11 @@ class ListQuery(NamedTuple):
     def may_see(self, status: TaskStatus) -> bool:
         store = self.server.store
         return not store.auth.enabled or refuse_reading_task(store.auth, self.who, status.task, store) is None
+
+
+def queue_permissions(auth: AuthTable, who: Identity) -> Callable[[str], bool]:
+    """Return a cached test of whether the user may read a queue."""
+    return cache(lambda queue: refuse_reading_queue(auth, who, queue) is None)
 
 
 @final

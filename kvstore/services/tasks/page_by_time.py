@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable
 from typing import Final, final
 
-from kvstore.common.task_rules import qualifier_of
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.tasks_pb2 import (
     JournalHead,
@@ -89,9 +88,9 @@ class NewestFirstScan:
 
         if self._parent_run is not None and task.parent.serial != self._parent_run.serial:
             return  # the task is a child of an earlier run with the same id
-        if not _has_prefix(task.id, request.prefix) or not self._matches(status, restart_payload):
+        if not self._matches(status, restart_payload):
             return
-        if request.text:
+        if request.text:  # for example, 1042 matches only a part of 1042.5
             status.is_partial_match = not contains(task, restart_payload, request.text, whole=True)
         self._page.add(status)
 
@@ -102,12 +101,8 @@ class NewestFirstScan:
         return b""
 
 
-def _has_prefix(id_: str, prefix: str) -> bool:
-    """Whether the stored id, or the one that the submitter has requested, begins with the prefix."""
-    return id_.startswith(prefix) or id_.startswith(qualifier_of(id_) + prefix)
-
-
 def _index_selection(request: TaskListRequest) -> bytes:
+    """Choose the part of the index that serves the request's narrowest filter."""
     if request.parent:
         return index.selection(index.BY_PARENT, request.parent)
     if request.name:

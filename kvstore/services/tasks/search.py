@@ -69,7 +69,9 @@ class Search:
         self._view = replica.store.view()
         self._queue = queue
         self._budget = self._view.budget()
-        self._states = [stored for stored, task_state in _STORED_STATES.items() if state in (_ANY_STATE, task_state)]
+        self._stored_states = [
+            stored for stored, task_state in _STORED_STATES.items() if state in (_ANY_STATE, task_state)
+        ]
         self._running_attempts = list(ledger.running.values()) if state in (_ANY_STATE, RUNNING) else []
         self._counts_by_state = _known_counts(ledger, queue)
 
@@ -90,7 +92,8 @@ class Search:
             low = row[:separator] + b"\x01"  # skips the rest of the series
 
     def _series_to_read(self, selection: bytes) -> Iterator[_Series]:
-        for state in self._states:
+        """Yield a series for each state and queue. The queues come from the ledger, the request, or else the index."""
+        for state in self._stored_states:
             if state in self._counts_by_state:
                 for queue, count in self._counts_by_state[state].items():
                     yield _Series(schema.TASK + index.series(state, selection, queue), queue, count)
@@ -183,6 +186,7 @@ def _known_counts(ledger: Ledger, queue: str) -> dict[int, dict[str, int]]:
 
 
 def _lazily_sorted(positions: list[bytes]) -> Iterator[bytes]:
+    """A page needs only the first few positions, so sorting all of them would waste time."""
     heapq.heapify(positions)
     while positions:
         yield heapq.heappop(positions)

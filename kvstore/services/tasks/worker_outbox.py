@@ -36,14 +36,15 @@ class Outbox:
         self._unsent_tokens.clear()
 
     def send_attempts(self, deliveries: list[Delivery], encoder: AttemptEncoder | None = None) -> None:
-        tokens = [delivery.number for delivery in deliveries]
-        self._unsent_tokens.extend(tokens)
+        """Queue the attempts, and send as many as fit. Several outboxes may share one `encoder` and its cache."""
+        fencing_tokens = [delivery.number for delivery in deliveries]
+        self._unsent_tokens.extend(fencing_tokens)
         # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
         if len(self._unsent_tokens) > 2 * CAPACITY_MAX:
-            self._unsent_tokens = deque(
-                [token for token in self._unsent_tokens if token in self._server.tasks.ledger.running]
-            )
-        # The periodic refresh would miss a subscription that is created and deleted between two of its runs.
+            running = self._server.tasks.ledger.running
+            self._unsent_tokens = deque([token for token in self._unsent_tokens if token in running])
+
+        # Note which subscriptions exist now, so that the worker is told even of one that is deleted a moment later.
         self._notices.refresh()
         self.flush(encoder)
 
@@ -56,8 +57,7 @@ class Outbox:
 
     def _send_next_response(self, encoder: AttemptEncoder) -> None:
         store = self._server.store
-        worker = self._connection.worker
-        attempts = {} if worker is None else worker.attempts
+        worker = self._connection.worker  # None if its lease has expired, or it has a newer stream
         who = self._connection.login.identity()  # this cannot fail, since a stream is closed when its login ends
         queues = () if worker is None else worker.queues
         ledger = self._server.tasks.ledger
@@ -66,6 +66,7 @@ class Outbox:
             self._connection.close(PERMISSION_DENIED, is_denied=True)
             return
 
+        attempts = {} if worker is None else worker.attempts
         parts = [self._server.header(store.current_revision)]
         cancelled: list[int] = []
         size = 0

@@ -3,6 +3,8 @@
 starting   The worker is about to run the attempt. That is written to the log, and then confirmed to the worker.
 stalled    The attempt waits for the cluster, so its run timeout is stopped.
 beats      Heartbeats. They stay in this member's memory; only their progress texts and timeouts go to the log.
+
+In the log, each report is a TaskWorkRequest with `is_beat`, which leaves the worker's registration as it is.
 """
 
 import asyncio
@@ -62,15 +64,20 @@ class AttemptReports:
     def stop_run_timeouts(self, tokens: list[int]) -> None:
         """Propose to stop the run timeouts of attempts that are stalled, because they wait for the cluster."""
         attempts = self._connection.attempts
-        deadlines = {token: attempts[token].at for token in tokens if token in attempts}
-        with_timeout = {token for token, deadline in deadlines.items() if deadline}
-        with_timeout -= self._tokens_in_proposal
-        if with_timeout:
-            self._tokens_in_proposal |= with_timeout
-            command = pb.TaskCommand(
-                work=pb.TaskWorkRequest(worker=self._connection.worker_id, stalled=sorted(with_timeout), is_beat=True)
-            )
-            propose_as_member(self._server, command, lambda _: self._tokens_in_proposal.difference_update(with_timeout))
+        timed_tokens: set[int] = set()
+        for token in tokens:
+            has_deadline = token in attempts and attempts[token].at != 0
+            if has_deadline and token not in self._tokens_in_proposal:
+                timed_tokens.add(token)
+        if not timed_tokens:
+            return
+
+        def done(_: Result) -> None:
+            self._tokens_in_proposal.difference_update(timed_tokens)
+
+        self._tokens_in_proposal.update(timed_tokens)
+        request = pb.TaskWorkRequest(worker=self._connection.worker_id, stalled=sorted(timed_tokens), is_beat=True)
+        propose_as_member(self._server, pb.TaskCommand(work=request), done)
 
     # Heartbeats
 

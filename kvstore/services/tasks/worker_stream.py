@@ -78,10 +78,12 @@ class WorkerStream:
 
         A plain HTTP client ends its request before it reads, so a worker of the JSON gateway leaves by disconnecting.
         """
-        if self.connection.worker_id and GATEWAY_ACCEPT in self.connection.stream.metadata:
+        has_registered = self.connection.worker_id != 0
+        if has_registered and GATEWAY_ACCEPT in self.connection.stream.metadata:
             return
         self.outbox.closes_when_empty = True
-        if self.connection.is_confirmed or not self.connection.worker_id:
+        awaits_confirmation = has_registered and not self.connection.is_confirmed
+        if not awaits_confirmation:
             self.outbox.flush()
 
     def closed(self) -> None:
@@ -102,15 +104,10 @@ class WorkerStream:
         if is_first_registration and not request.queues:
             request.queues.append(DEFAULT_QUEUE)
         self.connection.worker_id = request.worker
-        # Only the registration itself goes into the log. The client must not set the fields that members set.
-        request.DiscardUnknownFields()
-        request.ClearField("beats")
-        request.ClearField("starting")
-        request.ClearField("stalled")
+        _keep_only_registration(request)
         request.stream = self.connection.stream_id
-        request.is_closed = False
-        request.is_gone = False
         self._registration = request
+        # Wait until all members are known to support tasks.
         self._server.features.when_enabled(
             TASKS, lambda: self._propose_registration(request), self._on_registration_result
         )
@@ -194,3 +191,13 @@ class WorkerStream:
             self._propose_registration(self._registration)
 
         self._reports.tick(now)
+
+
+def _keep_only_registration(request: pb.TaskWorkRequest) -> None:
+    """Clear the reports on attempts, and the fields that only members may set."""
+    request.DiscardUnknownFields()
+    request.ClearField("beats")
+    request.ClearField("starting")
+    request.ClearField("stalled")
+    request.is_closed = False
+    request.is_gone = False

@@ -3,6 +3,9 @@
 A `prepare_` function validates a request and fills in its defaults, or raises KvError. `max_ops` is the member's limit
 on the operations of a transaction. The transaction is either etcd's `txn`, or `keys_txn`, which also supports TTLs.
 
+A group of tasks that is too large for one Submit is sent in *parts*. Its *final task* has `waits_for`, and runs after
+the other tasks, which name it in `then`.
+
 Repeated fields are copied with `[:]`, because a list is faster to iterate than protobuf's container.
 """
 
@@ -52,10 +55,11 @@ def _check_txn(max_ops: int, request: TaskSubmitRequest | TaskCompleteRequest) -
 
 
 def _check_part(request: TaskSubmitRequest) -> None:
-    """Validate one part of a group that is too large for one request. The first part has the offset 0."""
+    """Validate one part of a large group."""
     check_name("part.group", request.part.group)
     members = list(request.tasks)
-    if not request.part.offset:
+    is_first_part = request.part.offset == 0
+    if is_first_part:
         final = members.pop(0)
         if not final.waits_for or final.then:
             raise bad_request("the first part of a group must begin with its final task, which is in no other group")
@@ -77,7 +81,8 @@ def _prepare_checkpoint(request: TaskCompleteRequest) -> None:
     checkpoint = request.checkpoint
     entry = request.checkpoint.entry
     if not checkpoint.HasField("entry"):
-        if len(checkpoint.drop) > DROPPED_MAX or request.tasks or txns_of(request):
+        has_other_writes = bool(request.tasks or txns_of(request))
+        if has_other_writes or len(checkpoint.drop) > DROPPED_MAX:
             raise bad_request(f"a checkpoint without an entry can only drop up to {DROPPED_MAX} entries")
         return
 
@@ -95,7 +100,7 @@ def _prepare_checkpoint(request: TaskCompleteRequest) -> None:
 
     entry.DiscardUnknownFields()
     entry.error = shorten(entry.error, ERROR_LENGTH_MAX)
-    entry.user = ""
+    entry.user = ""  # only the cluster may set this field
 
 
 def prepare_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
@@ -135,9 +140,8 @@ def _check_batch_limits(writing_attempts: list[TaskCompleteRequest]) -> None:
 
 def txns_of(request: Any) -> list[AnyTxn]:
     """Return the transactions on keys that a task request carries."""
-    requests = [request]
-    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:
-        requests = [
-            attempt for attempt in request.attempts[:] if attempt.HasField("txn") or attempt.HasField("keys_txn")
-        ]
-    return [txn for txn in map(txn_of, requests) if txn is not None]
+    carriers = [request]
+    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:  # an acknowledgement has no transaction
+        attempts = request.attempts[:]
+        carriers = [attempt for attempt in attempts if attempt.HasField("txn") or attempt.HasField("keys_txn")]
+    return [txn for txn in map(txn_of, carriers) if txn is not None]

@@ -67,11 +67,11 @@ class LagMeter:
         self._measuring = asyncio.Lock()
 
     async def measure(
-        self, is_listed: Callable[[str], bool] = lambda _name: True, limit: int | None = None
+        self, is_listed: Callable[[str], bool] = lambda name: name != "", limit: int | None = None
     ) -> list[Subscription]:
         """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers.
 
-        `is_listed` filters the names. The default accepts all.
+        `is_listed` filters the names. The default accepts every name that is not empty.
         """
         store = self._server.store
         ledger = self._server.tasks.ledger

@@ -1,6 +1,8 @@
 """The warning in a response of SetSubscription, which says what the request has not done or cannot deliver.
 
 Each function that returns a warning returns "" if there is none. A response has only the first warning that applies.
+
+A request may have a *start*: a revision, a time, or "only new changes". For an existing subscription, that is a *seek*.
 """
 
 from typing import Final
@@ -31,17 +33,14 @@ def warning_for(store: MvccStore, request: pb.TaskSetSubscriptionRequest, existi
 
     key_range = range_bounds(subscription.key, subscription.range_end)
     if existing is None:
-        return (
-            _start_time_warning(store, request)
-            or _omitted_keys_warning(store, request, subscription)
-            or pruned_warning(store, request.from_revision, [key_range])
+        warning = _start_time_warning(store, request) or _omitted_keys_warning(store, request, subscription)
+    else:
+        warning = (
+            _changed_keys_warning(request, existing, subscription)
+            or _start_time_warning(store, request)
+            or _old_level_seek_warning(store, request, subscription.name)
         )
-    return (
-        _changed_keys_warning(request, existing, subscription)
-        or _start_time_warning(store, request)
-        or _old_level_seek_warning(store, request, subscription.name)
-        or pruned_warning(store, request.from_revision, [key_range])
-    )
+    return warning or pruned_warning(store, request.from_revision, [key_range])
 
 
 def _start_time_warning(store: MvccStore, request: pb.TaskSetSubscriptionRequest) -> str:
