@@ -25,8 +25,9 @@ from kvstore.server.requests import batcher
 from kvstore.server.space import history_pruning
 from kvstore.server.space import quota as space_quota
 from kvstore.server.tasks import cron
-from kvstore.services import auth_changes, downloads, lease, lock_queue, long_reads, writes
+from kvstore.services import auth_changes, downloads, lease, lock_queue, writes
 from kvstore.services.history import service as history
+from kvstore.services.reads import long_reads
 from kvstore.services.tasks import checks as task_checks
 from kvstore.services.tasks import lists as task_lists
 from kvstore.services.tasks import new_tasks, write_requests

@@ -31,8 +31,8 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
-from kvstore.services.long_reads import LONG_READS_MAX
 from kvstore.services.permissions import check
+from kvstore.services.reads.long_reads import LONG_READS_MAX
 from kvstore.services.writes import Writes
 from kvstore.state.checks import check_put, check_ttl
 from kvstore.state.command import Op

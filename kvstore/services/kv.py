@@ -8,7 +8,7 @@ followed by a body that apply or the store has already encoded.
         serializable               -> at once, from this member's current state
         with max-staleness         -> at once if this member is recent enough, else after a barrier
 
-This module decides when a read may be served, and small_reads.py serves it. The revision in the header of a read is
+This module decides when a read may be served, and reads/ serves it. The revision in the header of a read is
 that of the state that was read, not the requested one.
 """
 
@@ -26,8 +26,8 @@ from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.calls import parsed
 from kvstore.services.permissions import is_only_learner
-from kvstore.services.read_requests import Reads
-from kvstore.services.small_reads import SmallReads
+from kvstore.services.reads.read_requests import Reads
+from kvstore.services.reads.small_reads import SmallReads
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_range
 from kvstore.state.command import Op

@@ -21,13 +21,13 @@ from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.state.batch_applier import BatchApplier
+from kvstore.state.apply.batch_applier import BatchApplier
+from kvstore.state.apply.request_applier import RequestApplier
 from kvstore.state.cluster.member_changes import apply_configuration
 from kvstore.state.command import UnknownRequest
 from kvstore.state.operations import Result
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
-from kvstore.state.request_applier import RequestApplier
 from kvstore.state.txn import AppliedResult
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]

@@ -16,10 +16,10 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
-from kvstore.state import batch_applier, shortcuts
+from kvstore.state.apply import batch_applier, shortcuts
+from kvstore.state.apply.run_applier import RunApplier
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.receipts import OPAQUE
-from kvstore.state.run_applier import RunApplier
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
 from tests.support.seed import tries_all
 

@@ -30,13 +30,13 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, check_unchanged
-from kvstore.services.tasks.candidates import CandidateFinder, Candidates
 from kvstore.services.tasks.checks import bad_request
-from kvstore.services.tasks.cursors import Cursors
-from kvstore.services.tasks.page import LISTED_MAX, ListQuery, Page, queue_permissions
-from kvstore.services.tasks.page_by_id import IdScan
-from kvstore.services.tasks.page_by_time import NewestFirstScan
-from kvstore.services.tasks.search import id_at, search
+from kvstore.services.tasks.listing.candidates import CandidateFinder, Candidates
+from kvstore.services.tasks.listing.cursors import Cursors
+from kvstore.services.tasks.listing.page import LISTED_MAX, ListQuery, Page, queue_permissions
+from kvstore.services.tasks.listing.page_by_id import IdScan
+from kvstore.services.tasks.listing.page_by_time import NewestFirstScan
+from kvstore.services.tasks.listing.search import id_at, search
 from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks.admission.permissions import refuse_reading_queue
 from kvstore.state.tasks.commands.indexing import has_index

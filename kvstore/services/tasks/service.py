@@ -26,8 +26,8 @@ from kvstore.services.tasks.checks import (
     QUEUES_MAX,
     bad_request,
 )
+from kvstore.services.tasks.listing.schedule_list import visible_schedules
 from kvstore.services.tasks.lists import Lists
-from kvstore.services.tasks.schedule_list import visible_schedules
 from kvstore.services.tasks.waiters import FINISHED_STATES, TaskWaiters
 from kvstore.services.tasks.workers import Workers
 from kvstore.services.writes import Writes

@@ -14,10 +14,10 @@ from typing import Final, final
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.server.base import Stream
 from kvstore.server.server import KvServer
-from kvstore.services.tasks.attempt_encoder import AttemptEncoder
-from kvstore.services.tasks.worker_cleanup import WorkerCleanup
-from kvstore.services.tasks.worker_connection import WorkerConnection
-from kvstore.services.tasks.worker_stream import WorkerStream
+from kvstore.services.tasks.worker.attempt_encoder import AttemptEncoder
+from kvstore.services.tasks.worker.cleanup import WorkerCleanup
+from kvstore.services.tasks.worker.connection import WorkerConnection
+from kvstore.services.tasks.worker.stream import WorkerStream
 from kvstore.state.queue_commands import TaskEvents
 
 MESSAGE_BYTES: Final = 1 << 20  # the size limit of a response; sending pauses while this much is unread

@@ -29,7 +29,7 @@ from kvstore.server import passwords as passwords_module
 from kvstore.server.auth import callers
 from kvstore.server.auth.authenticator import Authenticator
 from kvstore.server.passwords import Passwords
-from kvstore.services.long_reads import LONG_READS_MAX
+from kvstore.services.reads.long_reads import LONG_READS_MAX
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 

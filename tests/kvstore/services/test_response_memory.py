@@ -18,7 +18,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import LeaseStub, WatchStub
 from kvstore.rpc import FRONTS, ServerOptions, make_channel, make_server
 from kvstore.rpc.server.local import Origin
-from kvstore.services import long_reads
+from kvstore.services.reads import long_reads
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
 from tests.kvstore.services.stubs import Peer, refused

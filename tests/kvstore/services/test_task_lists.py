@@ -18,6 +18,7 @@ from kvstore.state.tasks.commands import indexing
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.state.task_index import assert_index_matches
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -218,3 +219,14 @@ async def test_the_start_of_an_attempt_excludes_its_time_in_the_workers_buffer(m
 async def test_invalid_headers_are_refused(client, headers):
     with pytest.raises(errors.InvalidRequest, match="headers"):
         await client.tasks.submit([Task(headers=[{"name": name, "value": value} for name, value in headers])])
+
+
+async def test_prefix_finds_a_message_whose_id_a_task_had_first(member, client):
+    await client.put("order", "1")
+    revision = member.server.store.current_revision
+    await client.tasks.submit([Task(id=f"mail/{revision}.0")])
+    await client.set_subscription("mail", "order", from_revision=revision)
+    await until(lambda: len(list_tasks(member.server.store, "", 10)) == 2, "the message's dispatch")
+
+    for prefix in ("ma", f"mail/{revision}"):
+        assert len(await listed(client, prefix=prefix)) == 2

@@ -12,9 +12,9 @@ from kvstore.pb.command_pb2 import FeatureLevel, Request, RequestBatch
 from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest, TaskCompleteRequest, TasksFeed
 from kvstore.state.applier import Applier
+from kvstore.state.apply.run_parser import runs_of, time_of
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
-from kvstore.state.run_parser import runs_of, time_of
 from raft.types import Entry
 
 ACK = TaskCompleteManyRequest(is_ack=True, attempts=[TaskCompleteRequest(id="none", token=1)])
@@ -138,7 +138,7 @@ async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_pa
     batches.insert(20, encode_batch(1, [encode_request(Op.FEATURE_LEVEL, level, 3, 1, 1)]))
     found = []
     for name, reader in (("by hand", runs_of), ("by protobuf", lambda _: [])):
-        monkeypatch.setattr("kvstore.state.run_applier.runs_of", reader)
+        monkeypatch.setattr("kvstore.state.apply.run_applier.runs_of", reader)
         store = MvccStore.open(tmp_path / name)
         sinks = Mock()
         entries = [Entry(index, 1, one) for index, one in enumerate([*batches, *batches[-5:]], 1)]

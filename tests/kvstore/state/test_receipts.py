@@ -23,10 +23,10 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import TaskCompleteManyRequest
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.apply.response_size import are_small, reads_of
+from kvstore.state.apply.run_parser import runs_of
 from kvstore.state.command import encode_batch, encode_request
 from kvstore.state.receipts import RESPONSES_BYTES_MAX
-from kvstore.state.response_size import are_small, reads_of
-from kvstore.state.run_parser import runs_of
 from tests.kvstore.server.erasing_support import rows_with
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, response, state_hash
 

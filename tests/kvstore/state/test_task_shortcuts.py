@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
-from kvstore.state import shortcuts
 from kvstore.state.applier import AppliedResult
+from kvstore.state.apply import shortcuts
 from kvstore.state.tasks import rows
 from tests.kvstore.state.support import state_hash
 from tests.kvstore.state.task_support import Cluster

@@ -19,8 +19,8 @@ from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import COMPACTED, FUTURE_REVISION, KvError
 from kvstore.pb import history_pb2, keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.state.apply.run_parser import runs_of
 from kvstore.state.command import decode_batch
-from kvstore.state.run_parser import runs_of
 from raft.types import Entry, EntryKind
 from tests.kvstore.state.model import Keys, Model
 from tests.kvstore.state.ttl_model import TtlModel

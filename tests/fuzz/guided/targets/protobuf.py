@@ -15,9 +15,9 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.services.kv import KvService
 from kvstore.state import command
+from kvstore.state.apply.run_parser import runs_of, time_of
 from kvstore.state.command import Op
 from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
-from kvstore.state.run_parser import runs_of, time_of
 from raft import codec, messages
 from raft.errors import MalformedMessage
 from raft.pb.peer_pb2 import MessageBatch
@@ -26,7 +26,7 @@ from raft.varint import varint
 
 MODULES = (
     "kvstore.state.plain_puts",
-    "kvstore.state.run_parser",
+    "kvstore.state.apply.run_parser",
     "kvstore.state.command",
     "kvstore.mvcc.encoding",
     "raft.codec",

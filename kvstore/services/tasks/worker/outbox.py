@@ -12,9 +12,9 @@ from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.errors import PERMISSION_DENIED
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.server.server import KvServer
-from kvstore.services.tasks.attempt_encoder import AttemptEncoder
-from kvstore.services.tasks.subscription_notices import SubscriptionNotices
-from kvstore.services.tasks.worker_connection import WorkerConnection
+from kvstore.services.tasks.worker.attempt_encoder import AttemptEncoder
+from kvstore.services.tasks.worker.connection import WorkerConnection
+from kvstore.services.tasks.worker.subscription_notices import SubscriptionNotices
 from kvstore.state.tasks.admission.permissions import refuse_reading_task, refuse_taking_tasks
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows

@@ -17,8 +17,8 @@ from kvstore.pb.tasks_pb2 import (
     TaskStatus,
 )
 from kvstore.services.tasks.checks import bad_request
-from kvstore.services.tasks.page import ListQuery, Page
-from kvstore.services.tasks.search import END, id_at, search
+from kvstore.services.tasks.listing.page import ListQuery, Page
+from kvstore.services.tasks.listing.search import END, id_at, search
 from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks.admission.ids import id_to_read
 from kvstore.state.tasks.ledger import index

@@ -7,7 +7,7 @@ from typing import final
 
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.server.server import KvServer
-from kvstore.services.tasks.worker_connection import WorkerConnection
+from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 

@@ -34,12 +34,12 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.state import txn
+from kvstore.state.apply.task_shortcuts import try_complete, try_submit
 from kvstore.state.checks import check_op
 from kvstore.state.compares import holds_for_key, holds_for_missing_key
 from kvstore.state.counters import increment
 from kvstore.state.duplicate_keys import written_key
 from kvstore.state.queue_commands import Tasks
-from kvstore.state.task_shortcuts import try_complete, try_submit
 from kvstore.state.txn import AppliedResult
 
 _DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1

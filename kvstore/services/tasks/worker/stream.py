@@ -21,10 +21,10 @@ from kvstore.server.server import KvServer
 from kvstore.services.tasks.checks import bad_request, check_work
 from kvstore.services.tasks.new_tasks import DEFAULT_QUEUE
 from kvstore.services.tasks.old_levels import check_for_old_levels
-from kvstore.services.tasks.subscription_notices import SubscriptionNotices
-from kvstore.services.tasks.worker_connection import WorkerConnection
-from kvstore.services.tasks.worker_outbox import Outbox
-from kvstore.services.tasks.worker_reports import AttemptReports
+from kvstore.services.tasks.worker.connection import WorkerConnection
+from kvstore.services.tasks.worker.outbox import Outbox
+from kvstore.services.tasks.worker.reports import AttemptReports
+from kvstore.services.tasks.worker.subscription_notices import SubscriptionNotices
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op

@@ -16,7 +16,7 @@ from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.server.base import Stream
 from kvstore.server.auth import LOGGED_OUT, Login
 from kvstore.server.server import KvServer
-from kvstore.services.tasks.worker_cleanup import WorkerCleanup
+from kvstore.services.tasks.worker.cleanup import WorkerCleanup
 from kvstore.state.tasks.admission.permissions import refuse_taking_tasks
 from kvstore.state.tasks.ledger.queue_state import Worker
 

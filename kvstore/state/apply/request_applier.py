@@ -20,7 +20,9 @@ from kvstore.mvcc.schema import LEVEL_TASK_INDEX, LEVEL_WRITES
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state import auth, shortcuts
+from kvstore.state import auth
+from kvstore.state.apply import shortcuts
+from kvstore.state.apply.response_size import are_small, reads_of
 from kvstore.state.cluster import alarms
 from kvstore.state.draining import is_exempt_from_nospace
 from kvstore.state.leases import leases_to_revoke
@@ -28,7 +30,6 @@ from kvstore.state.operations import Result, apply_operation, txn_in
 from kvstore.state.origins import encode_origin
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
-from kvstore.state.response_size import are_small, reads_of
 from kvstore.state.tasks.admission.permissions import refuse_command
 from kvstore.state.tasks.commands import attempts
 from kvstore.state.txn import AppliedResult

@@ -15,8 +15,8 @@ from kvstore.common.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.server.server import KvServer
-from kvstore.services.tasks.worker_cleanup import propose_as_member
-from kvstore.services.tasks.worker_connection import WorkerConnection
+from kvstore.services.tasks.worker.cleanup import propose_as_member
+from kvstore.services.tasks.worker.connection import WorkerConnection
 from kvstore.state.applier import Result
 
 PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log

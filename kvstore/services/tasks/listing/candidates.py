@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, final
 from kvstore.common.reserved import QUALIFIED_ID, QUEUE_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes, qualified
 from kvstore.mvcc import schema
-from kvstore.services.tasks.page import ListQuery, queue_permissions
-from kvstore.services.tasks.search import search
+from kvstore.services.tasks.listing.page import ListQuery, queue_permissions
+from kvstore.services.tasks.listing.search import search
 from kvstore.state.tasks.commands.indexing import has_index
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows

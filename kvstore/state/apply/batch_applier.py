@@ -18,14 +18,14 @@ from kvstore.mvcc.schema import LEVEL_WRITES
 from kvstore.mvcc.store import READ_AHEAD
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
+from kvstore.state.apply.request_applier import EntryContext, RequestApplier
+from kvstore.state.apply.run_applier import RunApplier, runs_to_apply
+from kvstore.state.apply.run_parser import time_of
 from kvstore.state.checks import single_key
 from kvstore.state.command import decode_batch_unchecked
 from kvstore.state.newer_fields import ALL_FIELDS_LEVEL, without_newer_fields
 from kvstore.state.operations import Result, txn_in
 from kvstore.state.origins import encode_record
-from kvstore.state.request_applier import EntryContext, RequestApplier
-from kvstore.state.run_applier import RunApplier, runs_to_apply
-from kvstore.state.run_parser import time_of
 
 _WARMED_KEYS_MAX: Final = 4096  # maximum number of keys prefetched at once (about 10 ms of cache lookups)
 

@@ -14,8 +14,8 @@ from kvstore.pb.tasks_pb2 import (
     TaskStatus,
 )
 from kvstore.services.permissions import check_unchanged
-from kvstore.services.tasks.cursors import Cursors
-from kvstore.services.tasks.page import ListQuery, Page
+from kvstore.services.tasks.listing.cursors import Cursors
+from kvstore.services.tasks.listing.page import ListQuery, Page
 
 BATCH_TASKS: Final = 100  # tasks that are read in one step
 

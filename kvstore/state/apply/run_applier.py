@@ -16,12 +16,12 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import READ_AHEAD
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.rpc_pb2 import Compare
+from kvstore.state.apply.put_receipts import names_if_all_new, remember_puts, user_tags_of
+from kvstore.state.apply.request_applier import EntryContext, RequestApplier
+from kvstore.state.apply.run_parser import Run, runs_of
+from kvstore.state.apply.shortcuts import has_quota, put_plain, try_compare_and_set
 from kvstore.state.operations import Result
 from kvstore.state.origins import encode_author, encode_plain_origin
-from kvstore.state.put_receipts import names_if_all_new, remember_puts, user_tags_of
-from kvstore.state.request_applier import EntryContext, RequestApplier
-from kvstore.state.run_parser import Run, runs_of
-from kvstore.state.shortcuts import has_quota, put_plain, try_compare_and_set
 
 _PAUSE_INTERVAL: Final = 16  # the number of puts between two checks of whether to yield to the event loop
 

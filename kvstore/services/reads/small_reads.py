@@ -26,8 +26,8 @@ from kvstore.rpc.server.base import UNEXPECTED, Call
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error
-from kvstore.services.long_reads import LongReads
-from kvstore.services.read_requests import Read, Reads, check_read, record_latency, single_key
+from kvstore.services.reads.long_reads import LongReads
+from kvstore.services.reads.read_requests import Read, Reads, check_read, record_latency, single_key
 
 log = structlog.get_logger(__name__)
 

@@ -1,0 +1,1 @@
+"""Reads the pages of the lists of tasks (lists.py) and of schedules."""

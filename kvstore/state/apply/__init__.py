@@ -1,0 +1,1 @@
+"""How applier.py applies one log entry: the general path, and its shortcuts."""
