@@ -38,7 +38,7 @@ from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
 from kvstore.state.tasks import options, reads
 from kvstore.state.tasks.admission import limits
-from kvstore.state.tasks.commands import appends, clearing, staging, submission, timers
+from kvstore.state.tasks.commands import appends, clearing, duplicates, staging, timers
 from kvstore.state.tasks.ledger import assignment
 from kvstore.state.tasks.tables import journals
 from raft.transport.base import SPEED_MAX
@@ -109,7 +109,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a progress text | {} characters": [task_rules.PROGRESS_LENGTH_MAX],
     "tasks in one request | {}": [transactions.TASKS_MAX],
     "| {}, nested at most {} deep": [size(task_rules.HANDLER_BYTES_MAX), task_rules.HANDLER_DEPTH_MAX],
-    "one request replaces | {}": [submission.REPLACED_MAX],
+    "one request replaces | {}": [duplicates.REPLACED_MAX],
     "tasks in a group | {}": [new_tasks.GROUP_MAX],
     "at most {} s apart": [staging.IDLE_SECONDS],
     "queues; workers; schedules | {}; {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX, limits.SCHEDULES_MAX],

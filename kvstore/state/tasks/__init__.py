@@ -2,7 +2,9 @@
 
 admission/     whether a command may be applied
 commands/      what each command does
-lifecycle.py   the transitions of one task, from which the commands are built
+lifecycle.py   creating and finishing a task
+transitions/   the steps from which the life cycle and the commands are built
+task_store.py  the state that all commands share
 ledger/        which worker has which task, and the index of tasks by state
 tables/        what is stored beside the tasks
 reads.py       reading a task and its status

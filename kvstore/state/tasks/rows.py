@@ -2,6 +2,10 @@
 
 A large value is stored in pieces of PIECE_BYTES. The first piece is in the row itself, and each further one in the row
 `p ROW INDEX`. The last piece is always shorter than PIECE_BYTES, even if that makes it empty, and so marks the end.
+
+`work_bytes` is a running total of the large values that were read or written. A command bounds its work by stopping
+once the total has grown by some limit. All members must stop at the same point, so a read that only one member makes,
+as for sending a task to a worker, uses `peek_large`, which is not counted.
 """
 
 from struct import Struct
@@ -11,7 +15,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.store import EngineReader
 
 # Larger values are split, because RocksDB would move them to blob files, which this store never garbage-collects.
-PIECE_BYTES: Final = schema.LARGE_BYTES - 96
+PIECE_BYTES: Final = schema.LARGE_BYTES - 96  # a margin below that threshold; part of the stored format
 _PIECES: Final = b"p"
 _INDEX: Final = Struct(">H")
 # A task's definition is usually read again within milliseconds, to send it and to delete it. So small ones are cached.
@@ -25,13 +29,13 @@ class TaskRows:
         self._store = store
         self.changes: dict[bytes, bytes | None] = {}  # the changes of the current write group; None is a deletion
         self.size_bytes = 0  # the approximate size of `changes`
-        # The total size of the large values that were read or written. Commands check this counter to limit their work.
-        self.large_bytes = 0
-        self.committed_rows: set[bytes] | None = None  # changed rows, collected while the leader measures backlogs
+        self.work_bytes = 0
+        # While the leader measures backlogs, it puts a set here to collect the keys of all changed rows.
+        self.committed_rows: set[bytes] | None = None
         self._cached: dict[bytes, bytes] = {}  # the current values of some rows that `put_large` has written
 
     def committed(self) -> None:
-        """Begin the next write group. The changes must be in the store."""
+        """Called once the changes are in the store. Begins the next write group."""
         if self.committed_rows is not None:
             self.committed_rows.update(self.changes)
         self.changes = {}
@@ -44,7 +48,7 @@ class TaskRows:
 
     def charge_work(self, size: int) -> None:
         """Count other work as if it had read `size` bytes of large values, so that the same limits bound it."""
-        self.large_bytes += size
+        self.work_bytes += size
 
     def get(self, row: bytes) -> bytes | None:
         if row in self.changes:
@@ -60,16 +64,18 @@ class TaskRows:
         if value:
             self.size_bytes += len(value)
 
-    def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
-        """Write or delete the empty row `head + tail` for each head. Such rows are never cached."""
-        for head in heads:
-            self.changes[head + tail] = value
-        self.size_bytes += len(heads) * len(tail)
+    def put_indexes(self, prefixes: tuple[bytes, ...], suffix: bytes, value: bytes | None) -> None:
+        """Put the row `prefix + suffix` for each prefix: b"" adds it, and None deletes it. No such row is cached."""
+        for prefix in prefixes:
+            self.changes[prefix + suffix] = value
+        self.size_bytes += len(prefixes) * len(suffix)  # an estimate that leaves out the prefixes
 
     def drop(self, row: bytes) -> None:
         """Delete a row that was never overwritten. If the current write group created it, no tombstone is written."""
         self._cached.pop(row, None)
-        if self.changes.pop(row, None) is None:
+        uncommitted_value = self.changes.pop(row, None)
+        was_created_in_group = uncommitted_value is not None
+        if not was_created_in_group:
             self.put(row, None)
 
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
@@ -94,14 +100,18 @@ class TaskRows:
     # Values that may be large are stored in pieces.
 
     def put_large(self, row: bytes, value: bytes) -> None:
-        if len(value) < PIECE_BYTES:
-            self.put(row, value)
-            if len(value) <= _CACHED_BYTES_MAX:
-                if len(self._cached) == _CACHED_ROWS_MAX:
-                    self._cached = {}
-                self._cached[row] = value
+        size = len(value)
+        if size >= PIECE_BYTES:
+            self._put_pieces(row, value)
             return
-        self.large_bytes += len(value)
+        self.put(row, value)
+        if size <= _CACHED_BYTES_MAX:
+            if len(self._cached) == _CACHED_ROWS_MAX:
+                self._cached = {}
+            self._cached[row] = value
+
+    def _put_pieces(self, row: bytes, value: bytes) -> None:
+        self.work_bytes += len(value)
         self.put(row, value[:PIECE_BYTES])
         for index in range(1, len(value) // PIECE_BYTES + 1):
             self.put(_piece_row(row, index), value[index * PIECE_BYTES : (index + 1) * PIECE_BYTES])
@@ -111,11 +121,11 @@ class TaskRows:
         if piece is None or len(piece) < PIECE_BYTES:
             return piece
         value = self.get_part(row, start=0)
-        self.large_bytes += len(value)
+        self.work_bytes += len(value)
         return value
 
     def peek_large(self, row: bytes) -> bytes:
-        """Read an existing value without adding to `large_bytes`, because that counter must match on all members."""
+        """Read an existing value without adding to `work_bytes`, because that counter must match on all members."""
         piece = self.get(row)
         if piece is not None and len(piece) < PIECE_BYTES:
             return piece

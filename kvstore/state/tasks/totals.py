@@ -5,16 +5,16 @@ from collections.abc import Iterator
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, StagedGroup, TaskEnd, TaskSubmitRequest
-from kvstore.state.tasks.commands.staging import PARTS, STAGED_GROUPS
-from kvstore.state.tasks.ledger.assignment import DELIVERIES, TOTALS
+from kvstore.state.tasks.commands.staged_rows import PARTS, STAGED_GROUPS
 from kvstore.state.tasks.ledger.index import TASK_BYTES
+from kvstore.state.tasks.ledger.state import DELIVERIES, TOTALS
 from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.lifecycle import RESERVATIONS
 from kvstore.state.tasks.reads import ENDS, TASKS
 from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.tables.journals import ENTRIES, ENTRY_BYTES
 from kvstore.state.tasks.tables.schedules import SCHEDULES
+from kvstore.state.tasks.transitions.creation import RESERVATIONS
 
 
 def count_totals(rows: TaskRows) -> LedgerTotals:

@@ -48,7 +48,7 @@ def row_after(offset: Place) -> bytes:
 
 
 def is_checked(subscription: Subscription, offset: Place) -> bool:
-    """Whether the leader's last scan for unread messages applies to this offset. A seek backwards invalidates it."""
+    """Whether the leader's last check for unread messages applies to this offset. A seek backwards invalidates it."""
     return subscription.HasField("checked") and row_after(subscription.checked.after) <= row_after(offset)
 
 
@@ -72,60 +72,78 @@ def apply_checks(lifecycle: Lifecycle, command: TasksChecked, now: int) -> None:
         subscription = lifecycle.ledger.subscriptions.get(check.queue)
         if subscription is None:
             continue
-        is_outdated = subscription.id != check.id or subscription.gaps != check.gaps
-        if is_outdated:
+        is_redefined = subscription.id != check.id
+        has_newer_gap = subscription.gaps != check.gaps
+        if is_redefined or has_newer_gap:
             continue
-        stored_queue = lifecycle.ledger.edit_queue(check.queue)
+        stored_queue = lifecycle.ledger.edit_queue(check.queue)  # this also persists the changes to its subscription
         if stored_queue.clearing:
             continue  # the queue's messages are being removed after a seek
         if check.HasField("checked"):
-            _store_check(lifecycle, subscription, check, now)
-        # Cancel the queued messages whose changes are about to be pruned.
-        for id_ in check.pruned:
-            delivery = lifecycle.ledger.find(id_)
-            if delivery is not None and delivery.queue == check.queue:
-                cancel(lifecycle, TaskCancelRequest(id=id_), now)
-
-
-def _store_check(lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
-    """Store the result of a check, and move a consumer group past the changes that it covers."""
-    check_start = check.checked.after
-    if subscription.is_ordered and not has_open_gap(subscription, check_start):
-        subscription.ClearField("gap")
-    subscription.checked.CopyFrom(check.checked)
-
-    if not subscription.is_ordered:
-        # A deferred key has an offset of its own, which lags behind that of the group.
-        deferred_offsets = [key.place for key in subscription.deferred]
-        for offset in [subscription.place, *deferred_offsets]:
-            is_covered_by_check = row_after(check_start) <= row_after(offset)
-            if is_covered_by_check:
-                _move_past(offset, check.checked.before_revision - 1)
+            if subscription.is_ordered:
+                _update_ordered(subscription, check)
             else:
-                # The check began after this offset, so skip only the changes in the gap. If there is no gap,
-                # `last_revision` is 0 and nothing is skipped.
-                _move_past(offset, check.gap.last_revision)
+                _update_consumer_group(lifecycle, subscription, check, now)
+        _cancel_pruned_messages(lifecycle, check, now)
 
+
+def _update_ordered(subscription: Subscription, check: SubscriptionCheck) -> None:
+    """Store a check's result. A new gap absorbs the previous one if the subscriber has not been told of that yet."""
+    covered_history = check.checked
+    has_unreported_gap = has_open_gap(subscription, covered_history.after)
+    if not has_unreported_gap:
+        subscription.ClearField("gap")
+    subscription.checked.CopyFrom(covered_history)
     if check.HasField("gap"):
-        _record_gap(lifecycle, subscription, check, now)
+        _store_gap(subscription, _new_gap(subscription, check, absorbs_previous=has_unreported_gap))
 
 
-def _record_gap(lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int) -> None:
-    """Store a new gap. If the previous gap has not been reported yet, extend the new gap to include it."""
-    gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
+def _update_consumer_group(
+    lifecycle: Lifecycle, subscription: Subscription, check: SubscriptionCheck, now: int
+) -> None:
+    """Store a check's result, move the group past the history that it covers, and report a new gap."""
+    subscription.checked.CopyFrom(check.checked)
+    _advance(subscription.place, check)
+    for busy_key in subscription.deferred:  # a key whose messages were put off has an earlier offset of its own
+        _advance(busy_key.place, check)
+    if not check.HasField("gap"):
+        return
+
+    has_unreported_gap = False
     if subscription.HasField("gap"):
-        if subscription.is_ordered:
-            is_unreported = True  # the caller has cleared the previous gap if the subscriber has moved past it
-        else:
-            is_unreported = _withdraw_report(lifecycle, check.queue, subscription.gap.task, now)
-        if is_unreported:
-            gap.first_revision = min(gap.first_revision, subscription.gap.first_revision)
-    if not subscription.is_ordered:
-        gap.task = _create_report(lifecycle, subscription, check.queue, gap, now)
+        has_unreported_gap = _withdraw_report(lifecycle, check.queue, subscription.gap.task, now)
+    gap = _new_gap(subscription, check, absorbs_previous=has_unreported_gap)
+    gap.task = _create_report(lifecycle, subscription, check.queue, gap, now)
+    _store_gap(subscription, gap)
 
+
+def _cancel_pruned_messages(lifecycle: Lifecycle, check: SubscriptionCheck, now: int) -> None:
+    for id_ in check.pruned:
+        delivery = lifecycle.ledger.find(id_)
+        if delivery is not None and delivery.queue == check.queue:
+            cancel(lifecycle, TaskCancelRequest(id=id_), now)
+
+
+def _new_gap(subscription: Subscription, check: SubscriptionCheck, *, absorbs_previous: bool) -> Gap:
+    first_revision = check.gap.first_revision
+    if absorbs_previous:
+        first_revision = min(first_revision, subscription.gap.first_revision)
+    return Gap(first_revision=first_revision, last_revision=check.gap.last_revision)
+
+
+def _store_gap(subscription: Subscription, gap: Gap) -> None:
     subscription.gap.CopyFrom(gap)
     subscription.gaps += 1
-    subscription.missed_revision = gap.last_revision + 1
+    subscription.missed_revision = gap.last_revision + 1  # an exclusive bound: the changes before it were missed
+
+
+def _advance(offset: Place, check: SubscriptionCheck) -> None:
+    covered_history = check.checked
+    if row_after(covered_history.after) <= row_after(offset):
+        _move_past(offset, covered_history.before_revision - 1)
+    else:
+        # The check began after this offset, so skip only the gap. Without a gap, `last_revision` is 0.
+        _move_past(offset, check.gap.last_revision)
 
 
 def _move_past(offset: Place, revision: int) -> None:

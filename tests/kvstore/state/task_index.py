@@ -4,7 +4,7 @@ from collections import Counter
 from struct import unpack
 
 from kvstore.pb.tasks_pb2 import FAILED, RUNNING, TaskSchedule, TaskSubmitRequest
-from kvstore.state.tasks.commands.staging import PARTS
+from kvstore.state.tasks.commands.staged_rows import PARTS
 from kvstore.state.tasks.ledger import index
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.storage import all_rows

@@ -10,6 +10,9 @@ from hypothesis import strategies as st
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.state.tasks.ledger import queue_state
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.bulk import enqueue_new
+from kvstore.state.tasks.ledger.ordering import enqueue_in_order, pass_to_successor
+from kvstore.state.tasks.ledger.workers import register_worker, remove_worker
 from kvstore.state.tasks.timer_rows import DELIVERY, SECOND, timer_time
 from tests.support.seed import tries_all
 
@@ -23,9 +26,9 @@ class Rows(dict[bytes, bytes]):
         else:
             self[row] = value
 
-    def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
-        for head in heads:
-            self.put(head + tail, value)
+    def put_indexes(self, prefixes: tuple[bytes, ...], suffix: bytes, value: bytes | None) -> None:
+        for prefix in prefixes:
+            self.put(prefix + suffix, value)
 
     def drop(self, row: bytes) -> None:
         del self[row]  # fails if the row does not exist
@@ -74,10 +77,10 @@ STEPS = st.lists(
 
 def go_on(ledger: Ledger, gone: Delivery, now: int) -> None:
     """Offer the next delivery with the ordering key of `gone`. Every third item is withdrawn, as if cancelled."""
-    following = ledger.pass_to_successor(gone) if gone.order else None
+    following = pass_to_successor(ledger, gone) if gone.order else None
     while following is not None and int(following.item[1:]) % 3 == 0:
         ledger.withdraw(following)
-        following = ledger.pass_to_successor(following)
+        following = pass_to_successor(ledger, following)
     if following is not None:
         ledger.enqueue(following, now)
 
@@ -89,13 +92,13 @@ def carry_out(ledger: Ledger, step: tuple, now: int, number: int) -> None:
         delivery = Delivery(queue=step[1], item=f"i{number}", priority=step[2], at=now + (step[3] - 1) * SECOND)
         delivery.order = step[4] and step[1].encode() + step[4]
         if delivery.order:
-            ledger.enqueue_in_order(delivery, now)
+            enqueue_in_order(ledger, delivery, now)
         else:
             ledger.enqueue(delivery, now)
     elif kind == "join":
-        ledger.register_worker(step[1], sorted(step[2]), step[3])
+        register_worker(ledger, step[1], sorted(step[2]), step[3])
     elif kind == "leave" and step[1] in ledger.workers:
-        for delivery in ledger.remove_worker(step[1]):
+        for delivery in remove_worker(ledger, step[1]):
             delivery.at = 0
             ledger.enqueue(delivery, now)
     elif kind == "settle" and ledger.running:
@@ -195,14 +198,14 @@ def test_offering_items_in_a_batch_equals_offering_them_one_by_one(seed: int) ->
         for member in (together, each):
             ledger = member.begin()
             ledger.set_limits(starts, held)
-            ledger.register_worker(worker, ["a"], capacity)
+            register_worker(ledger, worker, ["a"], capacity)
             ledger.workers[worker].row.reports_starts = reports_starts
             carry_out(ledger, limit, now, step)
             for token in sorted(ledger.running)[:settled]:
                 ledger.unassign(token)
             ledger.assign_waiting(now)
             if member is together:
-                ledger.enqueue_new("a", items, hold_ms, now)
+                enqueue_new(ledger, "a", items, hold_ms, now)
             else:
                 for item in items:
                     ledger.enqueue(Delivery(queue="a", item=item, hold_ms=hold_ms), now)
@@ -215,7 +218,7 @@ def test_deliveries_are_assigned_by_priority_then_by_age() -> None:
     member = Member(restarts=False)
     for number, priority in enumerate([0, 5, 0, 255, 5]):
         member.ledger.enqueue(Delivery(queue="q", item=f"i{number}", priority=priority), 1)
-    member.ledger.register_worker(1, ["q"], 5)
+    register_worker(member.ledger, 1, ["q"], 5)
     member.end(1)
     assert [item for _, item, _ in member.assigned] == ["i3", "i1", "i4", "i0", "i2"]
 
@@ -223,7 +226,7 @@ def test_deliveries_are_assigned_by_priority_then_by_age() -> None:
 def test_assignment_is_round_robin_over_workers_and_queues() -> None:
     member = Member(restarts=False)
     for holder in (1, 2, 3):
-        member.ledger.register_worker(holder, ["a", "b"], 2)
+        register_worker(member.ledger, holder, ["a", "b"], 2)
     for number in range(6):
         member.ledger.enqueue(Delivery(queue="a", item=f"a{number}"), 1)
     member.end(1)
@@ -240,9 +243,9 @@ def test_assignment_is_round_robin_over_workers_and_queues() -> None:
 
 def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> None:
     member = Member(restarts=False)
-    member.ledger.register_worker(1, ["q"], 10)
+    register_worker(member.ledger, 1, ["q"], 10)
     for number in range(3):
-        member.ledger.enqueue_in_order(Delivery(queue="q", item=f"i{number}", order=b"ann"), 1)
+        enqueue_in_order(member.ledger, Delivery(queue="q", item=f"i{number}", order=b"ann"), 1)
         member.end(1)
     for _ in range(2):
         assert [item for _, item, _ in member.assigned] == ["i0"]
@@ -256,7 +259,7 @@ def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> Non
         assert delivery.item == expected
         go_on(member.ledger, delivery, 1)
         member.end(1)
-    member.ledger.remove_worker(1)
+    remove_worker(member.ledger, 1)
     member.end(1)
     assert set(member.rows) == {b"n"}, "nothing is left"
 
@@ -264,7 +267,7 @@ def test_deliveries_with_one_ordering_key_stay_in_order_through_retries() -> Non
 def test_rate_limit_allows_a_burst_and_then_spaces_out_starts() -> None:
     member = Member(restarts=False)
     member.ledger.edit_queue("q").rate = 4
-    member.ledger.register_worker(1, ["q"], 100)
+    register_worker(member.ledger, 1, ["q"], 100)
     for number in range(20):
         member.ledger.enqueue(Delivery(queue="q", item=f"i{number}"), SECOND)
     member.end(SECOND)

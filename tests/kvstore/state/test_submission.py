@@ -22,8 +22,8 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.services.tasks.old_levels import check_for_old_levels
 from kvstore.services.tasks.write_requests import prepare_submit
 from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
-from kvstore.state.tasks.commands.submission import GROUP_TAKEN
 from kvstore.state.tasks.reads import list_tasks
+from kvstore.state.tasks.tables.groups import GROUP_TAKEN
 from tests.kvstore.state.task_support import Cluster, group, put
 
 GROUP = group("a", "b", "c", "d", "e")

@@ -14,7 +14,7 @@ from kvstore.server.members.levels.needs import needed_level
 from kvstore.services.tasks.new_tasks import prepare_tasks
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.commands.deletion import NOT_DISMISSIBLE
-from kvstore.state.tasks.commands.submission import REPLACED_MAX
+from kvstore.state.tasks.commands.duplicates import REPLACED_MAX
 from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
 from tests.kvstore.state.task_support import WORKER, Cluster
 

@@ -96,9 +96,9 @@ async def test_losing_a_worker_reads_no_task_payloads(isolated) -> None:
     await isolated.submit(Task(id="a", queue="q", payload=bytes(1_000_000), retries=0))
     await isolated.work()
     rows = isolated.state.applier.tasks._rows
-    before = rows.large_bytes
+    before = rows.work_bytes
     await isolated.state.apply(LeaseRevoke(ids=[WORKER]))
-    assert rows.large_bytes == before
+    assert rows.work_bytes == before
     assert isolated.status("a").error == "the worker is gone"
 
 

@@ -2,6 +2,9 @@
 
 The fencing token keeps an earlier attempt from writing. `Checkpoint.after` keeps a request that is sent twice, or a
 step that has run twice, from committing twice.
+
+A CHILD entry starts a child task. If another queue has taken the child's id, the child gets a *qualified* id instead,
+which is derived from its queue. The worker learns that id from the response, and on a replay from the entry.
 """
 
 from typing import Final
@@ -20,9 +23,9 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteResponse,
     TaskParent,
 )
-from kvstore.state.tasks.commands import signals
-from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, create_follow_ups, current_attempt, prepare_follow_ups
-from kvstore.state.tasks.commands.txns import run_txn, with_txn
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, current_attempt
+from kvstore.state.tasks.commands.follow_ups import create_follow_ups, prepare_follow_ups
+from kvstore.state.tasks.commands.txns import conclude_txn, run_txn
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
@@ -43,7 +46,7 @@ CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task h
 
 
 async def apply_append(
-    lifecycle: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, responds: bool
+    lifecycle: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, needs_response: bool
 ) -> bytes | KvError:
     """Append an entry to a run's journal, or drop entries from it. Returns the encoded response. Raises KvError."""
     attempt, journal = find_run(lifecycle, request)
@@ -55,13 +58,13 @@ async def apply_append(
 
     prepare_follow_ups(lifecycle, group, request)
     if request.checkpoint.entry.kind == JournalEntry.CHILD:
-        _adopt(lifecycle, request, journal)
-    succeeded, txn_response, ops = await run_txn(
-        lifecycle, group, request, responds, completed_queue=None, tasks_to_admit=()
-    )
-    response = append(lifecycle, attempt, journal, request, group.entry_time) if succeeded else TaskCompleteResponse()
-    signals.send(lifecycle, group, ops)
-    return with_txn(response, txn_response)
+        _adopt_children(lifecycle, request, journal)
+    outcome = await run_txn(lifecycle, group, request, needs_response, completed_queue=None, tasks_to_admit=())
+    if outcome is None or outcome.succeeded:
+        response = append(lifecycle, attempt, journal, request, group.entry_time)
+    else:
+        response = TaskCompleteResponse(completed=False)
+    return conclude_txn(lifecycle, group, request, outcome, response)
 
 
 def find_run(lifecycle: Lifecycle, request: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
@@ -81,11 +84,18 @@ def is_new(lifecycle: Lifecycle, journal: JournalHead, checkpoint: Checkpoint) -
     # this key, the step has already been recorded.
     if lifecycle.journals.last_with_key(journal, entry.key) != checkpoint.after:
         return False
-    factor = _CLOSING_LIMIT_FACTOR if entry.kind in _CLOSING_KINDS else 1
     size = journal.record_bytes + entry.ByteSize()
-    if journal.records >= factor * RECORDS_MAX or size > factor * RECORD_BYTES_MAX:
-        raise JOURNAL_FULL.fresh()
+    if journal.records >= RECORDS_MAX or size > RECORD_BYTES_MAX:
+        _check_closing_room(journal, entry, size)
     return True
+
+
+def _check_closing_room(journal: JournalHead, entry: JournalEntry, size: int) -> None:
+    """Raise KvError unless a full journal may still take this entry, which would bring it to `size` bytes."""
+    if entry.kind not in _CLOSING_KINDS:
+        raise JOURNAL_FULL.fresh()
+    if journal.records >= _CLOSING_LIMIT_FACTOR * RECORDS_MAX or size > _CLOSING_LIMIT_FACTOR * RECORD_BYTES_MAX:
+        raise JOURNAL_FULL.fresh()
 
 
 def append(
@@ -107,38 +117,38 @@ def append(
     response = TaskCompleteResponse(completed=True, number=entry.number, time_ms=entry.time_ms)
     if request.tasks:
         if entry.kind == JournalEntry.CHILD and request.tasks[0].id.startswith(QUALIFIED_ID):
-            # The child's id was taken in another queue, so tell the worker which id the child has got instead.
             response.child_id = request.tasks[0].id
         response.duplicates.extend(create_follow_ups(lifecycle, request, now))
 
-    # The run has made progress, so its earlier failures and its start timeout no longer count.
-    # `excused` is the number of attempts that use up no retries, and `losses` the number of lost workers.
-    earlier_attempts = attempt.attempt - 1
-    has_failures = attempt.losses > 0 or attempt.excused != earlier_attempts
+    has_used_retries = attempt.excused != attempt.attempt - 1
+    has_lost_workers = attempt.losses > 0
     has_start_timer = attempt.task.late != NO_TIMER
-    if has_failures or has_start_timer:
-        attempt.losses = 0
-        attempt.excused = earlier_attempts
-        attempt.task.late = NO_TIMER
-        lifecycle.ledger.write(attempt)
+    if has_used_retries or has_lost_workers or has_start_timer:
+        _reset_failures(lifecycle, attempt)
     return response
 
 
-def _adopt(lifecycle: Lifecycle, request: TaskCompleteRequest, journal: JournalHead) -> None:
+def _reset_failures(lifecycle: Lifecycle, attempt: Delivery) -> None:
+    """Excuse all earlier attempts of a run that has made progress, and cancel its start timeout."""
+    attempt.losses = 0
+    attempt.excused = attempt.attempt - 1
+    attempt.task.late = NO_TIMER
+    lifecycle.ledger.write(attempt)
+
+
+def _adopt_children(lifecycle: Lifecycle, request: TaskCompleteRequest, journal: JournalHead) -> None:
     """Make the request's tasks children of the run. Raises KvError if the run could not receive a child's outcome."""
     depth = read_options(lifecycle.rows, request.id).parent.depth + 1
     if depth > DEPTH_MAX:
         raise TOO_DEEP.fresh()
 
     entry = request.checkpoint.entry
-    may_qualify = lifecycle.level >= LEVEL_TASK_INDEX and request.checkpoint.reads_child_id
+    worker_accepts_qualified_id = lifecycle.level >= LEVEL_TASK_INDEX and request.checkpoint.reads_child_id
     for task in request.tasks:
         if lifecycle.has_task(task.id) or lifecycle.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
-        # The id that the worker chose is taken in another queue, so the child has a qualified id. That is allowed only
-        # if the worker reads the new id from the response.
         if task.id.startswith(QUALIFIED_ID):
-            if not may_qualify:
+            if not worker_accepts_qualified_id:
                 raise CHILD_EXISTS.fresh()
-            entry.data = task.id.encode()
+            entry.data = task.id.encode()  # for replays
         task.parent.CopyFrom(TaskParent(id=request.id, serial=journal.serial, key=entry.key, depth=depth))

@@ -17,9 +17,13 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.tasks.commands.deletion import dismiss
 from kvstore.state.tasks.ledger.deliveries import has_started, is_running
-from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery, unique_row
+from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import NO_TASK, read_end, read_options, read_task
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.task_store import unique_row
+from kvstore.state.tasks.transitions.creation import new_delivery
+from kvstore.state.tasks.transitions.removal import delete_task
+from kvstore.state.tasks.transitions.runs import append_and_wake
 
 
 def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
@@ -47,7 +51,7 @@ def cancel(lifecycle: Lifecycle, request: TaskCancelRequest, now: int, user: str
 def _cancel_finished(lifecycle: Lifecycle, id_: str, outcome: TaskEnd, now: int) -> "TaskState.ValueType":
     """Delete a subscription's dead letter. Any other finished task stays as it is."""
     if outcome.state == FAILED and is_subscription(read_options(lifecycle.rows, id_).queue):
-        lifecycle.remove(read_task(lifecycle.rows, id_), outcome, now)
+        delete_task(lifecycle, read_task(lifecycle.rows, id_), outcome, now)
         return CANCELLED
     return outcome.state
 
@@ -66,7 +70,7 @@ def _ask_run_to_stop(lifecycle: Lifecycle, delivery: Delivery, now: int, user: s
 
     if not journal.is_cancelled:
         journal.is_cancelled = True
-        lifecycle.append_and_wake(delivery.item, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
+        append_and_wake(lifecycle, delivery.item, journal, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
     return True
 
 

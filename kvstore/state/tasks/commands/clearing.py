@@ -12,10 +12,12 @@ from typing import Final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
+from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY
 from kvstore.state.tasks.ledger.index import TASK_BYTES
+from kvstore.state.tasks.ledger.ordering import pass_to_successor
 from kvstore.state.tasks.ledger.queue_state import Queue
+from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
@@ -134,7 +136,7 @@ def _delete_message(lifecycle: Lifecycle, message: Delivery, now: int) -> None:
     ordering_key = message.order
     if not ordering_key:
         return
-    successor = ledger.pass_to_successor(message)
+    successor = pass_to_successor(ledger, message)
     if successor is not None:
         successor.at = NO_DELAY
         ledger.enqueue(successor, now)

@@ -14,7 +14,6 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelReques
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import keep_ms
 from kvstore.state.tasks.reads import (
-    ENDS,
     NO_TASK,
     TASKS,
     is_needed_by_group,
@@ -23,7 +22,10 @@ from kvstore.state.tasks.reads import (
     read_task,
 )
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.groups import is_in_group
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
+from kvstore.state.tasks.transitions.outcomes import delete_outcome, index_outcome, rewrite_outcome, unindex_outcome
+from kvstore.state.tasks.transitions.removal import begin_deleting_journal, delete_task
 
 PRUNED_BYTES_MAX: Final = 16 << 20  # one command stops after reading this much; the leader proposes the rest again
 
@@ -41,33 +43,45 @@ def dismiss(lifecycle: Lifecycle, request: TaskCancelRequest, now: int) -> "Task
 
     If the request has `if_state`, the task must be in that state. Otherwise it must have failed or been cancelled.
     """
-    id_ = request.id
-    outcome = read_end(lifecycle.rows, request.id)
-    if not lifecycle.has_task(id_):
-        raise NO_TASK.fresh()
-
-    expected_state = request.if_state if lifecycle.level >= LEVEL_TASK_INDEX else TaskState.UNKNOWN
-    is_unsuccessful = outcome is not None and outcome.state != DONE
-    # Programs that dismiss dead letters rely on this refusal if one has been retried meanwhile.
-    if expected_state == TaskState.UNKNOWN and not is_unsuccessful:
-        raise NOT_DISMISSIBLE.fresh()
-    if outcome is None:
-        raise _refusal("it has not finished; cancel it first")
-    if expected_state not in (TaskState.UNKNOWN, outcome.state):
-        raise _refusal("its state has changed")
-
-    task = read_task(lifecycle.rows, id_)
+    outcome = _dismissible_outcome(lifecycle, request)
+    task = read_task(lifecycle.rows, request.id)
+    is_completed = outcome.state == DONE
     if not is_needed_by_group(lifecycle.rows, task):
         _delete(lifecycle, task, outcome, now)
-    elif outcome.state == DONE:
+    elif is_completed:
         raise _refusal("its group has not completed")
-    elif outcome.state == FAILED:  # the task's group still needs it, so mark it cancelled instead of deleting it
-        lifecycle.unindex_outcome(task.queue, id_, outcome)
-        outcome.state = CANCELLED
-        lifecycle.index_outcome(task.queue, id_, outcome)
-        lifecycle.rows.put_large(ENDS + id_.encode(), outcome.SerializeToString())
-        lifecycle.ledger.edit_queue(task.queue).dead -= 1
-    return DONE if outcome.state == DONE else CANCELLED
+    else:
+        _keep_as_cancelled(lifecycle, task, outcome)
+    return DONE if is_completed else CANCELLED
+
+
+def _dismissible_outcome(lifecycle: Lifecycle, request: TaskCancelRequest) -> TaskEnd:
+    """Return the outcome of the request's task. Raises KvError if the task is not in the required state."""
+    outcome = read_end(lifecycle.rows, request.id)
+    if not lifecycle.has_task(request.id):
+        raise NO_TASK.fresh()
+
+    has_expected_state = lifecycle.level >= LEVEL_TASK_INDEX and request.if_state != TaskState.UNKNOWN
+    if has_expected_state:
+        if outcome is None:
+            raise _refusal("it has not finished; cancel it first")
+        if outcome.state != request.if_state:
+            raise _refusal("its state has changed")
+    elif outcome is None or outcome.state == DONE:
+        # Programs that dismiss dead letters rely on this refusal if one has been retried meanwhile.
+        raise NOT_DISMISSIBLE.fresh()
+    return outcome
+
+
+def _keep_as_cancelled(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
+    """Keep a task that its group still needs, but no longer as a dead letter."""
+    if outcome.state != FAILED:
+        return  # it is cancelled already
+    unindex_outcome(lifecycle, task.queue, task.id, outcome)
+    outcome.state = CANCELLED
+    index_outcome(lifecycle, task.queue, task.id, outcome)
+    rewrite_outcome(lifecycle, task.id, outcome)
+    lifecycle.ledger.edit_queue(task.queue).dead -= 1
 
 
 def _delete(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> None:
@@ -75,30 +89,31 @@ def _delete(lifecycle: Lifecycle, task: Task, outcome: TaskEnd, now: int) -> Non
     if lifecycle.level >= LEVEL_TASK_INDEX:
         expiry = outcome.time + keep_ms(task, outcome.state) * MILLISECOND
         lifecycle.rows.drop(timer_row(expiry, outcome.timer))
-    lifecycle.remove(task, outcome, now)
+    delete_task(lifecycle, task, outcome, now)
 
 
 def may_prune(rows: TaskRows, id_: str, outcome: TaskEnd) -> bool:
+    """Whether pruning a finished task would free space, and would take nothing from its group."""
     if not outcome.prunable_bytes:
         return False
     task = read_options(rows, id_)
     if outcome.state == CANCELLED:
-        return not (task.then or task.waits_for)  # the ids of a group stay taken
+        return not is_in_group(task)  # the ids of a group stay taken
     return not is_needed_by_group(rows, task)
 
 
 def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
     """Prune the tasks that the leader has chosen, if they still qualify."""
-    # `large_bytes` is a running total of the large values that apply has read or written.
-    bytes_limit = lifecycle.rows.large_bytes + PRUNED_BYTES_MAX
+    # `work_bytes` is a running total of the large values that apply has read or written.
+    bytes_limit = lifecycle.rows.work_bytes + PRUNED_BYTES_MAX
     for id_ in request.ids:
-        if lifecycle.rows.large_bytes >= bytes_limit:
+        if lifecycle.rows.work_bytes >= bytes_limit:
             break
         outcome = read_end(lifecycle.rows, id_)
         if outcome is None or not may_prune(lifecycle.rows, id_, outcome):
             continue
         task = read_task(lifecycle.rows, id_)
-        lifecycle.drop_journal(task, now)
+        begin_deleting_journal(lifecycle, task, now)
         # No program will submit a generated id again, so such an id need not stay taken.
         if outcome.state == CANCELLED or is_generated_at(id_, task.submitted):
             _delete(lifecycle, task, outcome, now)
@@ -108,17 +123,27 @@ def prune(lifecycle: Lifecycle, request: TasksPrune, now: int) -> None:
 
 def _keep_only_id(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
     """Strip a completed task of its data. The rows that remain keep its id taken."""
-    encoded_id = task.id.encode()
-    lifecycle.delete_outcome(task, outcome)
-    size_before = lifecycle.rows.delete_large(TASKS + encoded_id, task.ByteSize())
+    # Deleting the outcome subtracts the task's old size from the counters, and storing it again adds the new size.
+    delete_outcome(lifecycle, task, outcome)
+    _strip_definition(lifecycle, task)
+    _store_without_result(lifecycle, task, outcome)
+
+
+def _strip_definition(lifecycle: Lifecycle, task: Task) -> None:
+    row = TASKS + task.id.encode()
+    size_before = lifecycle.rows.delete_large(row, task.ByteSize())
     for name in ("payload", "headers", "trace_context", "on_failure"):
         task.ClearField(name)
-    lifecycle.rows.put_large(TASKS + encoded_id, task.SerializeToString())
-    lifecycle.ledger.totals.bytes += task.ByteSize() - size_before
-    lifecycle.ledger.usage.add(task.queue, task.ByteSize() - size_before)
+    lifecycle.rows.put_large(row, task.SerializeToString())
 
+    freed_bytes = size_before - task.ByteSize()
+    lifecycle.ledger.totals.bytes -= freed_bytes
+    lifecycle.ledger.usage.add(task.queue, -freed_bytes)
+
+
+def _store_without_result(lifecycle: Lifecycle, task: Task, outcome: TaskEnd) -> None:
     outcome.result = b""
     outcome.prunable_bytes = 0
     outcome.is_pruned = True
-    lifecycle.index_outcome(task.queue, task.id, outcome, is_kept=True)
-    lifecycle.rows.put_large(ENDS + encoded_id, outcome.SerializeToString())
+    index_outcome(lifecycle, task.queue, task.id, outcome, is_kept=True)
+    rewrite_outcome(lifecycle, task.id, outcome)

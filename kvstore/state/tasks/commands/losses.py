@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore.common.task_rules import needs_start, runs_at_most_once
 from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.state.tasks.commands.backoff import retry_or_finish, set_error
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
@@ -39,7 +40,7 @@ def end_lost_attempt(lifecycle: Lifecycle, delivery: Delivery, reports_starts: b
     The attempt always fails if the worker does not report when it starts a task.
     """
     if not reports_starts or delivery.task.is_cancelled:
-        lifecycle.retry_or_finish(delivery, WORKER_GONE, now)
+        retry_or_finish(lifecycle, delivery, WORKER_GONE, now)
         return
 
     task = read_options(lifecycle.rows, delivery.item)
@@ -48,11 +49,11 @@ def end_lost_attempt(lifecycle: Lifecycle, delivery: Delivery, reports_starts: b
     if delivery.awaits_start and needs_start(task, was_suspect):
         delivery.attempt -= 1  # the attempt has certainly not run
     elif was_suspect or runs_at_most_once(task):
-        lifecycle.retry_or_finish(delivery, WORKER_GONE, now)
+        retry_or_finish(lifecycle, delivery, WORKER_GONE, now)
         return
     else:
         delivery.losses += 1
         delivery.excused += 1  # this attempt uses up no retry
-        lifecycle.set_error(delivery, WORKER_GONE)
+        set_error(lifecycle, delivery, WORKER_GONE)
     delivery.at = NO_DELAY
     lifecycle.ledger.enqueue(delivery, now)

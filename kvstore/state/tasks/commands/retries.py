@@ -1,4 +1,4 @@
-"""Retrying a finished task on request. The automatic retries of failed attempts are in lifecycle.py."""
+"""Retrying a finished task on request. The automatic retries of failed attempts are in backoff.py."""
 
 from typing import Final
 
@@ -13,9 +13,14 @@ from kvstore.pb.tasks_pb2 import (
     TaskRetryRequest,
     TaskRetryResponse,
 )
-from kvstore.state.tasks.lifecycle import Lifecycle, unique_row
+from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import NO_TASK, no_journal, read_end, read_options
 from kvstore.state.tasks.tables.groups import is_in_group
+from kvstore.state.tasks.task_store import unique_row
+from kvstore.state.tasks.transitions.creation import enqueue_task, wait_for_group
+from kvstore.state.tasks.transitions.group_members import group_tolerates_failure
+from kvstore.state.tasks.transitions.outcomes import delete_outcome
+from kvstore.state.tasks.transitions.runs import append_and_wake
 
 NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
@@ -46,7 +51,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
     if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()
 
-    lifecycle.delete_outcome(task, outcome)
+    delete_outcome(lifecycle, task, outcome)
     response = TaskRetryResponse()
     if journal_head is not None:
         # Report whether the run has compensated (undone) any steps, and resume the run with an entry in its journal.
@@ -56,7 +61,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
         entry = JournalEntry(kind=JournalEntry.RESUME, user=user)
         if is_rerun:
             entry.numbers.append(request.from_entry)
-        lifecycle.append_and_wake(id_, journal_head, entry, now)
+        append_and_wake(lifecycle, id_, journal_head, entry, now)
     _requeue(lifecycle, task, now)
     return response.SerializeToString()
 
@@ -64,7 +69,7 @@ def retry(lifecycle: Lifecycle, request: TaskRetryRequest, now: int, user: str) 
 def _requeue(lifecycle: Lifecycle, task: Task, now: int) -> None:
     """Return a retried task to its group and to its queue, with its unique key if that is free."""
     # A group that allows failures has counted this task as finished. Its final task (`then`) must wait for it again.
-    if task.then and lifecycle.group_tolerates_failure(task.id, task.then):
+    if task.then and group_tolerates_failure(lifecycle, task.id, task.then):
         lifecycle.groups.count_up(task.then)
 
     if task.unique_key:
@@ -75,9 +80,9 @@ def _requeue(lifecycle: Lifecycle, task: Task, now: int) -> None:
 
     waits_for_group = lifecycle.groups.pending_count(task.id) is not None
     if waits_for_group:
-        lifecycle.wait_for_group(task)
+        wait_for_group(lifecycle, task)
     else:
-        lifecycle.enqueue_task(task, now, start_at=now)
+        enqueue_task(lifecycle, task, now, start_at=now)
 
 
 def _check_rerun(

@@ -13,9 +13,10 @@ from kvstore.state.tasks.admission import level7_quotas
 from kvstore.state.tasks.admission.ids import id_to_change
 from kvstore.state.tasks.admission.permissions import refuse_writing_queue
 from kvstore.state.tasks.admission.quotas import admit_tasks
-from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
 from kvstore.state.tasks.reads import has_finished, is_dead_letter, no_journal, queue_of
 from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
+from kvstore.state.tasks.transitions.runs import append_and_wake
 
 
 def prepare(
@@ -39,7 +40,8 @@ def prepare(
         by_run.setdefault(signal.id, []).append(signal)
     created: dict[str, Task] = {}
     if succeeded:
-        created = {task.id: task for task in lifecycle.new_among(submitted)}
+        new = unknown_tasks(lifecycle.is_duplicate, submitted)
+        created = {task.id: task for task in new if not lifecycle.unique_key_owner(task)}
 
     for id_, run_signals in by_run.items():
         if id_ not in created:
@@ -114,5 +116,5 @@ def send(lifecycle: Lifecycle, group: WriteGroup, ops: list[AnyOp]) -> bool:
         journal = lifecycle.journals.head(signal.id)
         if journal is not None:  # None only for a new task of a group that was skipped as a whole
             entry = JournalEntry(kind=JournalEntry.SIGNAL, name=signal.name, data=signal.data, user=group.user)
-            lifecycle.append_and_wake(signal.id, journal, entry, group.entry_time)
+            append_and_wake(lifecycle, signal.id, journal, entry, group.entry_time)
     return bool(signals)

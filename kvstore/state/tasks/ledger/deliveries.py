@@ -1,12 +1,18 @@
-"""Names for the states of a Delivery, which is the ledger's record of an unfinished task.
+"""The states of a Delivery, which is the ledger's record of an unfinished task.
 
-A Delivery has no field for its state. The state follows from `holder`, which is the task's worker, and from `at`, which
-is the earliest start of a queued task, or the end of a running task's run timeout.
+`item` is the task's id, and `hold_ms` its run timeout. There is no field for the state, which follows from these:
+
+               `holder`      `at`                                       `number`
+    waiting    NO_WORKER     NO_DELAY                                   its rank in the queue
+    delayed    NO_WORKER     when it becomes ready                      the number of its timer
+    running    its worker    when its run timeout ends, or NO_TIMEOUT   its fencing token
 """
 
 from typing import Final
 
 from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.state.tasks.ledger.queue_state import Worker
+from kvstore.state.tasks.timer_rows import MILLISECOND
 
 NO_WORKER: Final = 0  # `holder` of a task that is not running
 NO_DELAY: Final = 0  # `at` of a queued task that may start at once
@@ -20,3 +26,22 @@ def is_running(delivery: Delivery) -> bool:
 def has_started(delivery: Delivery) -> bool:
     """Whether the task is running, or has an earlier attempt on record."""
     return is_running(delivery) or delivery.attempt > 0
+
+
+def is_overdue(attempt: Delivery, now: int) -> bool:
+    """Whether the run timeout of a running task has expired."""
+    return NO_TIMEOUT < attempt.at <= now
+
+
+def run_deadline(delivery: Delivery, now: int) -> int:
+    return now + delivery.hold_ms * MILLISECOND if delivery.hold_ms else NO_TIMEOUT
+
+
+def set_worker(delivery: Delivery, worker: Worker, now: int) -> None:
+    """Give the task to a worker. Its run timeout begins now, unless the worker will report the start."""
+    delivery.holder = worker.id
+    if worker.row.reports_starts:
+        delivery.awaits_start = True
+        delivery.at = NO_TIMEOUT
+    else:
+        delivery.at = run_deadline(delivery, now)

@@ -1,15 +1,19 @@
 """The index by which tasks are listed newest first. From LEVEL_TASK_INDEX on.
 
-    y STATE SELECTION QUEUE 0 ~TIME ID
+A task has one empty row for each filter, or *selection*, that finds it. The waiting task `t1`, which is named `send`
+and is in the queue `mail`, has two:
 
-A task has one row in each of its *selections*: all tasks, the tasks with its name, the children of its parent, and the
-workflow runs. The rows that share everything before the time are a *series*, and a list merges series
-(services/tasks/search.py). A running task has no rows, because the ledger has it in memory; so a task that starts at
-once is written to the index only when it finishes. A subscription's message is indexed only while it is a dead letter.
+         state     selection        queue       inverted time of submission   id
+    "y"  WAITING   ALL              "mail" 0    NEVER - submitted             "t1"
+    "y"  WAITING   BY_NAME "send"   "mail" 0    NEVER - submitted             "t1"
+    |---------------- series --------------|    |----------- position -----------|
 
-A task's *listing* has all that is needed to move its rows without reading its definition:
+A list merges several series by position. Running tasks have no rows, because the ledger has them in memory.
 
-    inverted submission time (8 bytes), prunable bytes (4 bytes), selections (5 bytes each)
+The rows move whenever the task changes its state. So that this needs no read of its definition, the task carries a
+*listing*. It stays in its stored form, since every submission and completion uses it:
+
+    inverted time (8 bytes), bytes that pruning would free (4 bytes), selections (5 bytes each)
 """
 
 from functools import lru_cache
@@ -34,8 +38,9 @@ TIME: Final = Struct(">Q")
 PRESENT: Final = b""  # the `value` with which `write_rows` adds rows
 ABSENT: Final[bytes | None] = None  # the `value` with which it removes them
 _HASH: Final = Struct(">I")
-# The start of a listing: the inverted submission time, and how many bytes of the definition pruning would free.
-_HEAD: Final = Struct(">QI")
+_HEAD: Final = Struct(">QI")  # the two numbers with which a listing begins
+_TIME_END: Final = 8  # offsets in a listing
+_SELECTIONS_START: Final = 12
 _SELECTION_BYTES: Final = len(ALL)
 _STATE_PREFIXES: Final = [b"y" + bytes((state,)) for state in range(2 * PRUNABLE)]
 
@@ -46,12 +51,13 @@ def selection(kind: bytes, text: str) -> bytes:
 
 
 def state_rows(state: int) -> bytes:
+    """Return the prefix that all rows of a state share."""
     return _STATE_PREFIXES[state]
 
 
-def series(state: int, selected: bytes, queue: str) -> bytes:
+def series(state: int, selection_key: bytes, queue: str) -> bytes:
     """Return the prefix that the rows of a series share."""
-    return b"%b%b%b\0" % (_STATE_PREFIXES[state], selected, queue.encode())
+    return b"%b%b%b\0" % (_STATE_PREFIXES[state], selection_key, queue.encode())
 
 
 def inverted(time: int) -> bytes:
@@ -65,9 +71,10 @@ def listing_of(task: Task, size: int, submitted: int) -> bytes:
     name = task.name
     # Pruning deletes a task entirely if its id was generated. Any other task keeps its id and its name.
     is_generated = is_generated_at(id_, submitted)
-    prunable = size + TASK_BYTES if is_generated else max(size - len(id_) - len(name), 0)
+    prunable_bytes = size + TASK_BYTES if is_generated else max(size - len(id_) - len(name), 0)
 
-    listing = _HEAD.pack(NEVER - submitted, prunable) + ALL + selection(BY_NAME, name)
+    inverted_time = NEVER - submitted
+    listing = _HEAD.pack(inverted_time, prunable_bytes) + ALL + selection(BY_NAME, name)
     if task.HasField("parent"):
         listing += selection(BY_PARENT, task.parent.id)
     if task.is_workflow:
@@ -76,16 +83,19 @@ def listing_of(task: Task, size: int, submitted: int) -> bytes:
 
 
 def is_run(listing: bytes) -> bool:
-    """Whether the listing is that of a workflow run."""
+    """Whether the listing is that of a workflow run, whose last selection is WORKFLOWS."""
     return listing.endswith(WORKFLOWS)
 
 
 def selections(listing: bytes) -> list[bytes]:
-    return _split_selections(listing[_HEAD.size :])
+    return _split_selections(listing[_SELECTIONS_START:])
 
 
-def _split_selections(selected: bytes) -> list[bytes]:
-    return [selected[start : start + _SELECTION_BYTES] for start in range(0, len(selected), _SELECTION_BYTES)]
+def _split_selections(joined_selections: bytes) -> list[bytes]:
+    return [
+        joined_selections[start : start + _SELECTION_BYTES]
+        for start in range(0, len(joined_selections), _SELECTION_BYTES)
+    ]
 
 
 def prunable_definition_bytes(listing: bytes) -> int:
@@ -96,16 +106,16 @@ def prunable_definition_bytes(listing: bytes) -> int:
 
 def position(listing: bytes, id_: str) -> bytes:
     """Return the suffix of a task's row keys, by which the tasks of all series are ordered."""
-    return listing[: TIME.size] + id_.encode()
+    return listing[:_TIME_END] + id_.encode()
 
 
 def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, value: bytes | None) -> None:
     """Add a task's rows in a state (PRESENT), or remove them (ABSENT). A task without a listing has none."""
     if listing:
-        all_series = _all_series(state, listing[_HEAD.size :], queue)
-        rows.put_indexes(all_series, listing[:8] + id_.encode(), value)  # `position`, inlined for speed
+        all_series = _all_series(state, listing[_SELECTIONS_START:], queue)
+        rows.put_indexes(all_series, listing[:_TIME_END] + id_.encode(), value)  # `position`, inlined for speed
 
 
 @lru_cache(maxsize=1024)  # most tasks have the same queue and name as a recent task
-def _all_series(state: int, selected: bytes, queue: str) -> tuple[bytes, ...]:
-    return tuple([series(state, part, queue) for part in _split_selections(selected)])
+def _all_series(state: int, joined_selections: bytes, queue: str) -> tuple[bytes, ...]:
+    return tuple([series(state, part, queue) for part in _split_selections(joined_selections)])

@@ -1,6 +1,7 @@
-"""The in-memory state of one queue and of one worker. The ledger (assignment.py) loads and changes both."""
+"""The in-memory state of one queue and of one worker. The ledger (state.py) loads and changes both."""
 
 from bisect import bisect_left, insort
+from heapq import heappop, heappush, heapreplace
 from struct import Struct
 from typing import Final, final
 
@@ -107,6 +108,21 @@ class Queue:
         else:
             self.uncached_from = None
 
+    def next_worker(self, workers: "dict[int, Worker]") -> "Worker | None":
+        """Return the queue's worker that has gone longest without an assignment, among those with spare capacity."""
+        free = self.free_workers
+        while free:
+            last_token, id_ = free[0]
+            worker = workers.get(id_)
+            if worker is None or not worker.has_room or self.name not in worker.queues:
+                heappop(free)
+                self.free_worker_ids.discard(id_)
+            elif worker.last_token != last_token:
+                heapreplace(free, (worker.last_token, id_))
+            else:
+                return worker
+        return None
+
     def is_open(self, now: int) -> bool:
         """Whether another attempt may start: the queue is not paused, and is within its concurrency and rate limits."""
         row = self.row
@@ -155,6 +171,15 @@ class Worker:
         self.queues = tuple(row.queues)
         self.capacity = row.capacity
         self.last_token = row.last  # the fencing token of the worker's latest assignment
+
+    def join_free_lists(self, queues: dict[str, Queue]) -> None:
+        """If the worker has capacity, add it to the free list of its queues. `next_worker` drops stale entries."""
+        if self.has_room:
+            for name in self.queues:
+                queue = queues[name]
+                if self.id not in queue.free_worker_ids:
+                    queue.free_worker_ids.add(self.id)
+                    heappush(queue.free_workers, (self.last_token, self.id))
 
     def encode(self) -> bytes:
         self.row.last = self.last_token

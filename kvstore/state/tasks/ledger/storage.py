@@ -11,8 +11,8 @@ class Rows(Protocol):
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row, or delete it if `value` is None."""
 
-    def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
-        """Write or delete the empty row `head + tail` for each head."""
+    def put_indexes(self, prefixes: tuple[bytes, ...], suffix: bytes, value: bytes | None) -> None:
+        """Put the row `prefix + suffix` for each prefix: b"" adds it, and None deletes it."""
 
     def drop(self, row: bytes) -> None:
         """Delete a row that was written only once."""

@@ -1,13 +1,17 @@
-"""An index from the id that a submitter has chosen to the tasks that got a qualified id instead (ids.py).
+"""An index that finds a task by the id that its submitter chose, even if the task is stored under another id.
 
-A ID                  -> COUNT 0x00 QUEUE ...   the number of such tasks, and the queues that have had the plain id
-A ID 0x00 QUEUE                                 this queue has such a task
+Suppose that the queue `shop` has the task `report`, and that `report` is then submitted to `mail` too. The second task
+is stored under a *qualified* id, derived from "mail" and "report". The *plain* id `report` is its alias:
 
-The *plain* id is the one that the submitter has chosen. If a task of another queue has it already, the new task gets a
-*qualified* id, which is derived from its queue and the plain id.
+    A "report" 0 "mail"                  the queue `mail` has a task with this alias
+    A "report"          -> "1" 0 "shop"  a summary: one task has this alias, and `shop` has had the plain id
+
+`shop` stays on record after its task is deleted. A user of both queues who cancels `report` may still mean that task,
+and must not hit the one in `mail` instead.
 """
 
-from typing import Final
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import asked_id, is_generated_at, qualified
@@ -21,72 +25,80 @@ FURTHER_QUEUES: Final = ""  # stands for all queues beyond PLAIN_ID_QUEUES_MAX
 _ALIASES: Final = b"A"
 
 
-def read_aliases(rows: TaskRows, id_: str) -> tuple[bytes, list[str]]:
-    """Return the row prefix `A ID 0x00` for an id, and the queues in which a task has had that plain id."""
-    row = _ALIASES + id_.encode()
-    prefix = row + b"\0"
-    if "\0" in id_:  # no task has such an id, and `row` could be mistaken for `A ID 0x00 QUEUE`
-        return prefix, []
-    _, plain_id_queues = _read(rows, row)
-    return prefix, plain_id_queues
+class AliasLookup(NamedTuple):
+    row_prefix: bytes  # each queue that has a task with the alias has a row with this prefix
+    plain_id_queues: list[str]  # the queues that have had the plain id
 
 
-def count_alias(rows: TaskRows, task: Task, change: int, now: int = 0) -> None:
-    """Update the index for a task that is added (`change` is 1) or removed (-1).
+@dataclass
+class _Summary:
+    task_count: int
+    plain_id_queues: list[str]
 
-    `now` is the time of submission. It serves to recognise an id that was just generated, which no other task shares.
-    """
+    @staticmethod
+    def decode(value: bytes | None) -> "_Summary":
+        if not value:
+            return _Summary(0, [])
+        task_count, *queues = value.decode().split("\0")
+        return _Summary(int(task_count), queues)
+
+    def encode(self) -> bytes:
+        return "\0".join([str(self.task_count), *self.plain_id_queues]).encode()
+
+    def add_plain_id_queue(self, queue: str) -> None:
+        if queue in self.plain_id_queues:
+            return
+        if len(self.plain_id_queues) < PLAIN_ID_QUEUES_MAX:
+            self.plain_id_queues.append(queue)
+        elif len(self.plain_id_queues) == PLAIN_ID_QUEUES_MAX:
+            self.plain_id_queues.append(FURTHER_QUEUES)
+
+
+def read_aliases(rows: TaskRows, plain_id: str) -> AliasLookup:
+    """Return what is needed to find the tasks that a plain id may mean."""
+    row = _ALIASES + plain_id.encode()
+    # No task has an id with a zero byte. The row of such an id would be a queue's, and not a summary.
+    value = None if "\0" in plain_id else rows.get(row)
+    queues = _Summary.decode(value).plain_id_queues if value else []
+    return AliasLookup(row + b"\0", queues)
+
+
+def add_task(rows: TaskRows, task: Task, submitted_at: int) -> None:
     if task.id.startswith(QUALIFIED_ID):
-        _count_qualified(rows, task, change)
-    elif change > 0 and not is_generated_at(task.id, now):
+        _update_alias(rows, task, exists=True)
+    elif not is_generated_at(task.id, submitted_at):  # no other task shares an id that was just generated
         _record_plain_id(rows, task)
 
 
-def _count_qualified(rows: TaskRows, task: Task, change: int) -> None:
+def remove_task(rows: TaskRows, task: Task) -> None:
+    if task.id.startswith(QUALIFIED_ID):
+        _update_alias(rows, task, exists=False)
+
+
+def _update_alias(rows: TaskRows, task: Task, *, exists: bool) -> None:
+    """Record that a task with a qualified id now exists, or no longer does."""
     plain_id = asked_id(task.id)
-    # The ids of messages and failure handlers may have the same prefix, but they replace no id that a submitter chose.
+    # The ids of messages and failure handlers may look qualified, but they replace no id that a submitter chose.
     if is_subscription(task.queue) or task.id != qualified(task.queue, plain_id):
         return
 
     row = _ALIASES + plain_id.encode()
-    rows.put(row + b"\0" + task.queue.encode(), b"" if change > 0 else None)
-    qualified_count, plain_id_queues = _read(rows, row)
+    rows.put(row + b"\0" + task.queue.encode(), b"" if exists else None)
+    summary = _Summary.decode(rows.get(row))
+    summary.task_count += 1 if exists else -1
     plain_id_queue = queue_of(rows, plain_id)
     if plain_id_queue is not None:
-        _add_plain_id_queue(plain_id_queues, plain_id_queue)
-    _write(rows, row, qualified_count + change, plain_id_queues)
+        summary.add_plain_id_queue(plain_id_queue)
+    rows.put(row, summary.encode() if summary.task_count else None)
 
 
 def _record_plain_id(rows: TaskRows, task: Task) -> None:
-    """Record which queue has a plain id, if other tasks have qualified forms of that id."""
+    """Record which queue has a plain id, if that id is an alias of other tasks."""
     if is_subscription(task.queue):
         return
-    row = _ALIASES + asked_id(task.id).encode()
-    qualified_count, plain_id_queues = _read(rows, row)
-    if qualified_count:
-        _add_plain_id_queue(plain_id_queues, task.queue)
-        _write(rows, row, qualified_count, plain_id_queues)
-
-
-def _add_plain_id_queue(plain_id_queues: list[str], queue: str) -> None:
-    if queue in plain_id_queues:
-        return
-    if len(plain_id_queues) < PLAIN_ID_QUEUES_MAX:
-        plain_id_queues.append(queue)
-    elif len(plain_id_queues) == PLAIN_ID_QUEUES_MAX:
-        plain_id_queues.append(FURTHER_QUEUES)
-
-
-def _read(rows: TaskRows, row: bytes) -> tuple[int, list[str]]:
-    value = rows.get(row)
-    if not value:
-        return 0, []
-    qualified_count, *plain_id_queues = value.decode().split("\0")
-    return int(qualified_count), plain_id_queues
-
-
-def _write(rows: TaskRows, row: bytes, qualified_count: int, plain_id_queues: list[str]) -> None:
-    if qualified_count:
-        rows.put(row, "\0".join([str(qualified_count), *plain_id_queues]).encode())
-    else:
-        rows.put(row, None)
+    plain_id = asked_id(task.id)
+    row = _ALIASES + plain_id.encode()
+    if value := rows.get(row):
+        summary = _Summary.decode(value)
+        summary.add_plain_id_queue(task.queue)
+        rows.put(row, summary.encode())

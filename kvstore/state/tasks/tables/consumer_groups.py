@@ -112,8 +112,8 @@ def next_revision(offset: Place) -> int:
     return offset.revision
 
 
-def advance_offset(ledger: Ledger, dispatch: TasksFeed) -> Task:
-    """Advance a consumer group's offset, and return the template for its new tasks. Raises KvError."""
+def advance_offset(ledger: Ledger, dispatch: TasksFeed) -> Subscription:
+    """Advance a consumer group's offset, and return its definition. Raises KvError."""
     subscription = ledger.subscriptions.get(dispatch.queue)
     if subscription is None or subscription.id != dispatch.id or subscription.place != dispatch.after:
         raise OFFSET_ADVANCED.fresh()
@@ -121,7 +121,7 @@ def advance_offset(ledger: Ledger, dispatch: TasksFeed) -> Task:
     subscription.place.CopyFrom(dispatch.place)
     if dispatch.missed_revision:
         subscription.missed_revision = dispatch.missed_revision
-    return message_template(subscription)
+    return subscription
 
 
 def message_template(subscription: Subscription) -> Task:

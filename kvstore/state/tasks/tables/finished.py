@@ -29,7 +29,8 @@ def count_row(ledger: Ledger, row: bytes, queue: str, size_change: int) -> None:
 
 def count_task(rows: TaskRows, ledger: Ledger, queue: str, id_: str, outcome: TaskEnd, sign: int) -> None:
     """Add an indexed task that has finished, or with a `sign` of -1 subtract it."""
-    has_scan_begun = ledger.totals.counted_until != b""
+    counted_until = ledger.totals.counted_until
+    has_scan_begun = counted_until != b""
     if outcome.state == FAILED or not has_scan_begun:
         return
     size = TASK_BYTES + exact_definition_bytes(rows, id_) + len(outcome.result) + outcome.error_size
@@ -38,7 +39,8 @@ def count_task(rows: TaskRows, ledger: Ledger, queue: str, id_: str, outcome: Ta
     if journal_head is not None:
         size += journal_bytes(journal_head)
     outcome_row = ENDS + id_.encode()
-    count_row(ledger, outcome_row, queue, sign * size)
+    if outcome_row < counted_until:
+        ledger.finished.add(queue, sign * size)
 
 
 def count_journal_change(rows: TaskRows, ledger: Ledger, queue: str, id_: str, size_change: int) -> None:

@@ -1,14 +1,14 @@
-"""Task groups: the final task of a group starts when all the others have completed.
+"""Task groups: the final task of a group starts when all its members have completed.
 
-    g ID                  -> COUNT SERIAL    how many tasks this final task still waits for
-    b ID                  -> QUEUE SERIAL    the identity of this task's group; from LEVEL_ISOLATION on
+    g FINAL_TASK_ID   -> COUNT SERIAL    how many members the final task still waits for
+    b MEMBER_ID       -> IDENTITY        the group to which a member belongs; from LEVEL_ISOLATION on
 
-The queue of the final task and the serial tell a group from a later one with the same id. The serial is a zero byte and
-a decimal number, and is empty below LEVEL_TRANSACTIONS.
+A later group may reuse the id of a deleted final task. So each group draws a *serial* from the ledger's counter: a zero
+byte and a decimal number, or nothing below LEVEL_TRANSACTIONS. Its *identity* is the final task's queue and the serial.
 
-The final task is created first, so that the others can name it in `then`. If one of the others is dead-lettered or
+The final task is created first, so that the members can name it in `then`. If a member is dead-lettered or
 cancelled, the final task fails too. It starts automatically once that task has been retried and has completed.
-A final task with `allow_failures` instead starts when all the others have finished, in whatever state.
+A final task with `allow_failures` instead starts when all its members have finished, in whatever state.
 """
 
 from collections.abc import Sequence
@@ -26,8 +26,8 @@ GROUP_TAKEN: Final = KvError(
     Code.FAILED_PRECONDITION,
     "kvstore: a task of the new group has the id of an existing task, so it would never complete",
 )
-GROUPS: Final = b"g"  # the row prefix
-_BOUND: Final = b"b"
+GROUPS: Final = b"g"  # row prefixes
+_MEMBERS: Final = b"b"
 _COUNT: Final = Struct(">I")
 
 
@@ -48,49 +48,51 @@ class Groups:
             if final_task_id not in new and self.pending_count(final_task_id) is None:
                 raise NO_GROUP.fresh()
 
-    def open(self, task: Task, serial: str) -> None:
-        self._rows.put(GROUPS + task.id.encode(), _COUNT.pack(task.waits_for) + serial.encode())
+    def open(self, final_task: Task, serial: str) -> None:
+        """Begin a group, all of whose members are still pending."""
+        self._rows.put(GROUPS + final_task.id.encode(), _COUNT.pack(final_task.waits_for) + serial.encode())
 
-    def serial(self, id_: str) -> str:
-        value = self._rows.get(GROUPS + id_.encode()) or b""
+    def serial(self, final_task_id: str) -> str:
+        """Return the serial of a group, or "" if its final task is not waiting."""
+        value = self._rows.get(GROUPS + final_task_id.encode()) or b""
         return value[_COUNT.size :].decode()
 
-    def _set_pending_count(self, id_: str, pending: int) -> None:
-        row = GROUPS + id_.encode()
+    def _set_pending_count(self, final_task_id: str, pending: int) -> None:
+        row = GROUPS + final_task_id.encode()
         if pending > 0:
-            self._rows.put(row, _COUNT.pack(pending) + self.serial(id_).encode())
+            self._rows.put(row, _COUNT.pack(pending) + self.serial(final_task_id).encode())
         else:
             self._rows.put(row, None)
 
-    def pending_count(self, id_: str) -> int | None:
-        """Return how many tasks of its group the task `id_` still waits for, or None if it is not waiting."""
-        value = self._rows.get(GROUPS + id_.encode())
+    def pending_count(self, final_task_id: str) -> int | None:
+        """Return how many members a final task still waits for, or None if it is not waiting."""
+        value = self._rows.get(GROUPS + final_task_id.encode())
         return None if value is None else int(_COUNT.unpack_from(value)[0])
 
-    def count_down(self, id_: str) -> bool:
+    def count_down(self, final_task_id: str) -> bool:
         """Count one completed task of the group. Returns True if no more are outstanding."""
-        pending = self.pending_count(id_)
+        pending = self.pending_count(final_task_id)
         if pending is None:
             return False
-        self._set_pending_count(id_, pending - 1)
+        self._set_pending_count(final_task_id, pending - 1)
         return pending == 1
 
-    def count_up(self, id_: str) -> None:
+    def count_up(self, final_task_id: str) -> None:
         """Make a final task wait for one more task. Call it when a task that was counted as finished is retried."""
-        self._set_pending_count(id_, (self.pending_count(id_) or 0) + 1)
+        self._set_pending_count(final_task_id, (self.pending_count(final_task_id) or 0) + 1)
 
-    def bind(self, id_: str, identity: str) -> None:
+    def bind(self, member_id: str, identity: str) -> None:
         """Record a task's group, so that the task is not counted for a later group with the same final task id."""
-        self._rows.put(_BOUND + id_.encode(), identity.encode())
+        self._rows.put(_MEMBERS + member_id.encode(), identity.encode())
 
-    def bound_group(self, id_: str) -> str | None:
-        value = self._rows.get(_BOUND + id_.encode())
+    def bound_group(self, member_id: str) -> str | None:
+        value = self._rows.get(_MEMBERS + member_id.encode())
         return None if value is None else value.decode()
 
-    def unbind(self, id_: str) -> None:
-        if self.bound_group(id_) is not None:
-            self._rows.put(_BOUND + id_.encode(), None)
+    def unbind(self, member_id: str) -> None:
+        if self.bound_group(member_id) is not None:
+            self._rows.put(_MEMBERS + member_id.encode(), None)
 
-    def remove(self, id_: str) -> None:
-        if self.pending_count(id_) is not None:
-            self._rows.put(GROUPS + id_.encode(), None)
+    def remove(self, final_task_id: str) -> None:
+        if self.pending_count(final_task_id) is not None:
+            self._rows.put(GROUPS + final_task_id.encode(), None)

@@ -55,7 +55,7 @@ def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSche
     schedules: list[TaskSchedule] = []
     for row, _ in rows.scan(_row(after) + b"\0", SCHEDULES + b"\xff", count):
         schedules.append(TaskSchedule.FromString(rows.get_large(row) or b""))
-        if rows.large_bytes >= PAGE_BYTES:
+        if rows.work_bytes >= PAGE_BYTES:
             break
     return schedules
 

@@ -1,0 +1,94 @@
+"""The ways in which a worker ends an attempt without completing its task.
+
+fail      the task is retried after a backoff, or dead-lettered
+release   the task is enqueued again, and the attempt is not counted
+suspend   a release by which a workflow run waits for a time, or for a new entry in its journal
+cancel    a workflow run finishes as cancelled
+
+Each function takes the ledger's record of the task, whose `at` is the earliest start of the next attempt.
+"""
+
+from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX
+from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_RUN_STATUS
+from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, JournalHead, Suspension, TaskFailRequest, TaskState
+from kvstore.state.tasks.commands.backoff import retry_or_finish, set_error
+from kvstore.state.tasks.commands.losses import COUNT_MAX
+from kvstore.state.tasks.ledger.deliveries import NO_DELAY
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER, NO_TIMER
+
+
+def end_incomplete_attempt(
+    lifecycle: Lifecycle, delivery: Delivery, request: TaskFailRequest, now: int
+) -> "TaskState.ValueType":
+    """Fail, release or suspend a task, as its worker requests. Returns the task's new state."""
+    error = request.error[:ERROR_LENGTH_MAX]
+    delay_ms: int | None = None
+    if lifecycle.level >= LEVEL_DELIVERY and request.HasField("delay_ms"):
+        delay_ms = min(request.delay_ms, DURATION_MS_MAX)
+
+    # Only a workflow run, which is a task with a journal, can cancel or suspend itself.
+    journal: JournalHead | None = None
+    wants_suspension = request.HasField("suspension")
+    if request.is_cancelled or wants_suspension:
+        journal = lifecycle.journals.head(request.id)
+    if journal is not None and request.is_cancelled:
+        delivery.task.is_cancelled = True
+
+    if not request.is_released or delivery.task.is_cancelled:
+        return retry_or_finish(lifecycle, delivery, error, now, is_final=request.is_final, delay_ms=delay_ms)
+    if journal is not None and wants_suspension:
+        _record_read_position(lifecycle, request.id, journal, request.suspension)
+        return _suspend(lifecycle, delivery, request.suspension, journal.last, now)
+    return _release(lifecycle, delivery, error, delay_ms, now)
+
+
+def _record_read_position(lifecycle: Lifecycle, id_: str, journal: JournalHead, suspension: Suspension) -> None:
+    """Store the number of the last journal entry that the run has seen, and how many signals it has received."""
+    has_read_further = journal.seen < suspension.seen <= journal.last
+    if lifecycle.level >= LEVEL_RUN_STATUS and has_read_further:
+        journal.seen = suspension.seen
+        journal.received_signals = suspension.received_signals
+        lifecycle.journals.write(id_, journal)
+
+
+def _release(
+    lifecycle: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int
+) -> "TaskState.ValueType":
+    """Requeue a task that its worker has released. The attempt does not count against the retries."""
+    delivery.attempt -= 1
+    delivery.at = NO_DELAY
+    if delay_ms is not None:
+        delivery.at = now + delay_ms * MILLISECOND
+        set_error(lifecycle, delivery, error)
+        delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
+    lifecycle.ledger.enqueue(delivery, now)
+    return DELAYED if delay_ms else WAITING
+
+
+def _suspend(
+    lifecycle: Lifecycle, delivery: Delivery, suspension: Suspension, last_entry: int, now: int
+) -> "TaskState.ValueType":
+    """Delay a workflow run until its wake time, or until its journal grows beyond the entry number `last_entry`."""
+    # The run has reached a wait, so its earlier failures and its start timeout no longer count.
+    delivery.attempt = 0
+    delivery.excused = 0
+    delivery.losses = 0
+    delivery.task.late = NO_TIMER
+    set_error(lifecycle, delivery, "")
+
+    wake_time = NEVER
+    if suspension.until_ms:
+        wake_time = min(max(suspension.until_ms, 0) * MILLISECOND, NEVER)
+    # An entry that the worker has not read may be what the run waits for.
+    is_suspended = last_entry <= suspension.seen and wake_time > now
+    delivery.task.is_suspended = is_suspended
+    if is_suspended:
+        delivery.at = wake_time
+        delivery.task.progress = suspension.reason[:PROGRESS_LENGTH_MAX]
+    else:
+        delivery.at = NO_DELAY
+        delivery.task.progress = ""
+    lifecycle.ledger.enqueue(delivery, now)
+    return DELAYED if is_suspended else WAITING

@@ -1,0 +1,103 @@
+"""Creates the tasks of a group that was submitted in parts (staging.py), one part at a time.
+
+The first task of the first part is the group's *final task*, which waits for all others. Once that part is processed,
+the StagedGroup has the final task's id in `id`, and the group's identity in `queue`.
+
+The remaining parts are discarded instead of created if
+
+- the submitter has stopped before the last part,
+- the limit on queues leaves no room for the first part,
+- the final task's id is taken, so the group is a duplicate, or
+- the group is orphaned, because its final task has been deleted.
+"""
+
+from collections.abc import Sequence
+
+from kvstore.pb.tasks_pb2 import FAILED, StagedGroup, Task
+from kvstore.state.tasks.admission.ids import id_in_queue
+from kvstore.state.tasks.admission.limits import has_room_later
+from kvstore.state.tasks.commands.staged_rows import delete_part, read_part, release_part
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.timer_rows import STEP_BYTES
+from kvstore.state.tasks.transitions.creation import new_delivery
+from kvstore.state.tasks.transitions.group_members import group_identity, is_waiting_for_members
+
+
+def process_next_part(lifecycle: Lifecycle, group_key: str, staged: StagedGroup, qualifies_ids: bool, now: int) -> bool:
+    """Create or discard the tasks of the next part. Returns False if no part is left, or there are too many queues.
+
+    With `qualifies_ids`, a task whose id is taken in another queue gets an id that is derived from its own queue.
+    """
+    part = read_part(lifecycle, group_key, staged.taken)
+    if part is None:
+        return False
+    lifecycle.rows.charge_work(STEP_BYTES * len(part.tasks))
+
+    if _is_orphaned(lifecycle, staged):
+        staged.is_discarded = True
+    has_room = all(has_room_later(lifecycle.ledger, task.queue) for task in part.tasks)
+    if not has_room and not staged.is_discarded:
+        if _has_final_task(staged):
+            return False  # some tasks exist already, so the rest must wait for room
+        staged.is_discarded = True
+
+    release_part(lifecycle, staged, part)
+    if not staged.is_discarded:
+        _settle_ids(lifecycle, staged, part.tasks, qualifies_ids)  # may discard the group
+    if not staged.is_discarded:
+        _create_tasks(lifecycle, staged, part.tasks, now)
+    delete_part(lifecycle, group_key, staged, part)
+    return True
+
+
+def _settle_ids(lifecycle: Lifecycle, staged: StagedGroup, part: Sequence[Task], qualifies_ids: bool) -> None:
+    """Give the tasks the ids under which they will be stored, and discard the group if it is a duplicate."""
+    if qualifies_ids:
+        for task in part:
+            task.id = id_in_queue(lifecycle.rows, task.queue, task.id)
+    if not _has_final_task(staged):
+        staged.id = part[0].id
+        staged.is_discarded = lifecycle.has_task(staged.id)
+
+
+def _create_tasks(lifecycle: Lifecycle, staged: StagedGroup, part: Sequence[Task], now: int) -> None:
+    for task in part:
+        # Every task but the final one names the final task.
+        task.then = "" if task.waits_for else staged.id
+    conflicting_ids = [task.id for task in part if lifecycle.has_task(task.id)]
+    lifecycle.create_all(part, now)
+    is_first_part = staged.taken == 0
+    if is_first_part:
+        _record_identity(lifecycle, staged)
+    if conflicting_ids:
+        _fail_final_task(lifecycle, staged.id, conflicting_ids[0], now)
+
+
+def _fail_final_task(lifecycle: Lifecycle, id_: str, conflicting_id: str, now: int) -> None:
+    if is_waiting_for_members(lifecycle, id_):
+        error = f"another task took the id {conflicting_id} while the group was being submitted, so it cannot complete"
+        lifecycle.finish(new_delivery(read_options(lifecycle.rows, id_)), FAILED, now, error=error)
+
+
+def _has_final_task(staged: StagedGroup) -> bool:
+    return staged.id != ""
+
+
+def _record_identity(lifecycle: Lifecycle, staged: StagedGroup) -> None:
+    """Extend the final task's queue by the group's serial number. The two together are the group's identity."""
+    staged.queue += lifecycle.groups.serial(staged.id)
+
+
+def _is_orphaned(lifecycle: Lifecycle, staged: StagedGroup) -> bool:
+    """Whether the group's final task was cancelled and deleted while parts were still waiting.
+
+    Another task may have taken its id since. So this compares the group's identity.
+    """
+    original_identity = staged.queue
+    return _has_final_task(staged) and group_identity(lifecycle, staged.id) != original_identity
+
+
+def is_abandoned(staged: StagedGroup) -> bool:
+    """Whether the group was discarded before it had a final task."""
+    return staged.is_discarded and not _has_final_task(staged)

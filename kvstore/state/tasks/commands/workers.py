@@ -1,0 +1,89 @@
+"""What happens on a worker's stream: the worker registers, sends heartbeats, and disconnects.
+
+A worker's id is its lease. When the lease expires or is revoked, the worker's attempts are lost (losses.py). A worker
+names each of its attempts by a fencing token.
+"""
+
+from collections.abc import Sequence
+
+from kvstore import errors
+from kvstore.auth.table import Identity
+from kvstore.mvcc.schema import LEVEL_DELIVERY, LEVEL_TRANSACTIONS
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import TaskBeat, TaskWorkRequest
+from kvstore.state.tasks.commands.losses import end_lost_attempt
+from kvstore.state.tasks.ledger.deliveries import NO_TIMEOUT
+from kvstore.state.tasks.ledger.workers import record_start, register_worker, remove_worker
+from kvstore.state.tasks.lifecycle import Lifecycle
+
+
+async def work(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
+    """Apply what has happened on a worker's stream: a heartbeat, its closing, or a registration."""
+    if request.is_beat:
+        _store_progress(lifecycle, request.beats)
+        for token in request.starting:
+            record_start(lifecycle.ledger, token, group.entry_time)
+        if lifecycle.level >= LEVEL_TRANSACTIONS:
+            _stop_run_timeouts(lifecycle, request.stalled)
+    elif request.is_closed:
+        await _stream_closed(lifecycle, group, request)
+    else:
+        _register(lifecycle, group, request, who)
+
+
+def _register(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
+    if not group.has_lease(request.worker):
+        raise errors.LEASE_NOT_FOUND.fresh()
+
+    queues = tuple(dict.fromkeys(request.queues))
+    worker = lifecycle.ledger.workers.get(request.worker)
+    if worker is not None and not queues:
+        queues = worker.queues
+    owner = who.user if lifecycle.isolates_queues(group) else ""
+    register_worker(lifecycle.ledger, request.worker, queues, request.capacity, request.stream, owner)
+    lifecycle.ledger.workers[request.worker].row.reports_starts = (
+        request.reports_starts and lifecycle.level >= LEVEL_DELIVERY
+    )
+
+
+async def _stream_closed(lifecycle: Lifecycle, group: WriteGroup, request: TaskWorkRequest) -> None:
+    worker = lifecycle.ledger.workers.get(request.worker)
+    # Ignore the close if the worker has since registered on another stream, perhaps at another member.
+    if worker is None or worker.row.stream != request.stream:
+        return
+    # The worker may still reconnect. Until then it keeps its attempts, but gets no new ones.
+    if not request.is_gone:
+        register_worker(lifecycle.ledger, request.worker, worker.queues, capacity=0, stream=request.stream)
+        return
+
+    await end_lost_attempts(lifecycle, group, request.worker)
+    if worker.row.user:  # re-register without queues, so that the lease keeps its owner until it expires
+        register_worker(lifecycle.ledger, request.worker, (), capacity=0, stream=request.stream, user=worker.row.user)
+
+
+def _store_progress(lifecycle: Lifecycle, beats: Sequence[TaskBeat]) -> None:
+    for beat in beats:
+        delivery = lifecycle.ledger.running.get(beat.token)
+        if delivery is not None:
+            delivery.task.progress = beat.progress
+            lifecycle.ledger.write(delivery)
+
+
+def _stop_run_timeouts(lifecycle: Lifecycle, tokens: Sequence[int]) -> None:
+    """Cancel the run timeouts of attempts that are waiting for the cluster. Their workers enforce the timeouts."""
+    for token in tokens:
+        delivery = lifecycle.ledger.running.get(token)
+        if delivery is not None:
+            delivery.at = NO_TIMEOUT
+            lifecycle.ledger.write(delivery)
+
+
+async def end_lost_attempts(lifecycle: Lifecycle, group: WriteGroup, lease: int) -> None:
+    """End the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
+    if lease in lifecycle.ledger.workers:
+        budget = group.budget()
+        reports_starts = lifecycle.ledger.workers[lease].row.reports_starts
+        for delivery in remove_worker(lifecycle.ledger, lease):
+            end_lost_attempt(lifecycle, delivery, reports_starts, group.entry_time)
+            await budget.pause_if_spent()
+        lifecycle.assign_waiting(group.entry_time)

@@ -1,0 +1,62 @@
+"""Adding workers to the ledger, and removing them.
+
+A worker declares the queues from which it takes tasks, and its capacity: how many tasks it runs at once. With a
+capacity of 0, it keeps the tasks that it has, but gets no more.
+"""
+
+from collections.abc import Iterable
+
+from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.deliveries import run_deadline
+from kvstore.state.tasks.ledger.queue_state import Worker
+
+
+def register_worker(
+    ledger: Ledger, id_: int, queues: Iterable[str], capacity: int, stream: int = 0, user: str = ""
+) -> None:
+    """Register a worker, or update its queues and capacity.
+
+    `stream` identifies the worker's connection. `user` becomes the worker's owner, unless it already has one.
+    """
+    worker = ledger.workers.get(id_)
+    if worker is None:
+        worker = Worker(id_, LedgerHolder(last=ledger.next_number()))
+        ledger.workers[id_] = worker
+    for name in worker.queues:
+        ledger.mark_edited(name).worker_count -= 1
+
+    before = worker.row
+    worker.row = LedgerHolder(
+        queues=queues,
+        capacity=capacity,
+        stream=stream,
+        user=before.user or user,
+        reports_starts=before.reports_starts,
+    )
+    worker.queues = tuple(worker.row.queues)
+    worker.capacity = capacity
+    for name in worker.queues:
+        ledger.mark_edited(name).worker_count += 1
+    ledger.mark_freed(worker)
+
+
+def remove_worker(ledger: Ledger, id_: int) -> list[Delivery]:
+    """Remove a worker. Unassigns and returns the tasks that it was running."""
+    worker = ledger.workers[id_]
+    deliveries = [ledger.unassign(token) for token in sorted(worker.attempts)]
+    for name in worker.queues:
+        ledger.mark_edited(name).worker_count -= 1
+    del ledger.workers[id_]
+    ledger.freed_workers.pop(id_, None)
+    ledger.dirty_workers.add(id_)
+    return deliveries
+
+
+def record_start(ledger: Ledger, token: int, now: int) -> None:
+    """Note that the worker has started an assigned task, and start the task's run timeout."""
+    delivery = ledger.running.get(token)
+    if delivery is not None and delivery.awaits_start:
+        delivery.awaits_start = False
+        delivery.at = run_deadline(delivery, now)
+        ledger.write(delivery)

@@ -1,0 +1,98 @@
+"""The state that all task commands share, and the rules by which a task's id or unique key is taken.
+
+Beside the rows of the ledger and of the other tables, a task has these:
+
+    i ID          -> Task       its definition
+    e ID          -> TaskEnd    its outcome, once it has finished
+    x ID                        it has finished without success: it is dead-lettered or cancelled
+    u QUEUE KEY   -> ID         it owns this unique key until it finishes
+"""
+
+from typing import Final
+
+from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_ISOLATION, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.reads import TASKS, read_options, read_unsuccessful_end
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables import finished
+from kvstore.state.tasks.tables.groups import Groups, is_in_group
+from kvstore.state.tasks.tables.journals import Journals
+from kvstore.state.tasks.tables.schedules import Schedules
+from kvstore.state.tasks.timer_rows import timer_row
+
+_UNIQUE: Final = b"u"
+
+
+def unique_row(queue: str, key: str) -> bytes:
+    return _UNIQUE + queue.encode() + b"\0" + key.encode()
+
+
+class TaskStore:
+    """The tables of tasks. The functions in transitions/ change them."""
+
+    def __init__(self, rows: TaskRows) -> None:
+        self.rows = rows
+        self.ledger = Ledger(rows)
+        self.groups = Groups(rows)
+        self.journals = Journals(rows, self.ledger)
+        self.schedules = Schedules(rows, self.ledger)
+        # The feature level of the current log entry. Old entries must be replayed by the rules of their level.
+        self.level = 0
+        # Finished tasks that have an ordering key. The next task of each such key is enqueued after the request.
+        self.finished_with_ordering_key: list[Delivery] = []
+        # What workers and waiting clients are told once the current write group is committed.
+        self.attempts_to_stop: list[tuple[int, int]] = []  # (worker, fencing token)
+        self.finished_ids: list[str] = []
+
+    def ask_worker_to_stop(self, attempt: Delivery) -> None:
+        worker_id = attempt.holder
+        fencing_token = attempt.number
+        self.attempts_to_stop.append((worker_id, fencing_token))
+
+    def set_timer(self, time: int, kind: bytes, id_: str) -> int:
+        """Store a timer, and return its number."""
+        number = self.ledger.next_number()
+        self.rows.put(timer_row(time, number), kind + id_.encode())
+        return number
+
+    def isolates_queues(self, group: WriteGroup) -> bool:
+        """Whether to isolate the task ids and workers of different queues, which may belong to different users."""
+        return self.level >= LEVEL_ISOLATION and group.auth.table.enabled
+
+    def mark_indexed_if_empty(self) -> None:
+        """Mark a store without tasks as fully indexed and counted. Call this before adding a task or a schedule."""
+        totals = self.ledger.totals
+        if self.level >= LEVEL_TASK_INDEX and not totals.bytes:
+            totals.is_indexed = True
+            if self.level >= LEVEL_FINISHED_LIMIT:
+                totals.counted_until = finished.ALL_COUNTED
+
+    def has_task(self, id_: str) -> bool:
+        return self.rows.get(TASKS + id_.encode()) is not None
+
+    def is_duplicate(self, task: Task) -> bool:
+        """Whether the task's id is already taken, so that submitting the task does nothing."""
+        return self.has_task(task.id) and not self.replaces_cancelled(task)
+
+    def replaces_cancelled(self, task: Task) -> bool:
+        """Whether the task would take over the id of a cancelled task. Tasks of groups are never replaced."""
+        if self.level < LEVEL_TRANSACTIONS or is_in_group(task):
+            return False
+        if not self.has_task(task.id) or not self._is_cancelled(task.id):
+            return False
+        old = read_options(self.rows, task.id)
+        return old.queue == task.queue and not is_in_group(old)
+
+    def _is_cancelled(self, id_: str) -> bool:
+        """Whether the task has been cancelled, even if its attempt is still running."""
+        outcome = read_unsuccessful_end(self.rows, id_)
+        if outcome is not None and outcome.state == CANCELLED:
+            return True
+        delivery = self.ledger.find(id_)
+        return delivery is not None and delivery.task.is_cancelled
+
+    def unique_key_owner(self, task: Task) -> bytes | None:
+        """Return the id of the task that currently owns this task's unique key, if any."""
+        return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None

@@ -1,0 +1,121 @@
+"""Storing a new task, and passing it to the ledger, which assigns it to a worker.
+
+The ledger's record of a task is a Delivery. It carries a copy of the few options that are needed without reading the
+task's definition, and the task's listing, which locates its rows in the index of tasks.
+
+The final task of a group is enqueued only after the group's members have finished. Until then it may have the row
+
+    R ID -> BYTES     the space that is reserved for its failure
+"""
+
+from typing import Final
+
+from kvstore.mvcc.schema import LEVEL_FINISHED_LIMIT, LEVEL_TASK_INDEX, LEVEL_TRANSACTIONS, pack_u64, unpack_u64
+from kvstore.pb.tasks_pb2 import BLOCKED, Delivery, Task, TaskDelivery
+from kvstore.state import cluster_time
+from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, TASK_BYTES, listing_of, write_rows
+from kvstore.state.tasks.ledger.ordering import enqueue_in_order
+from kvstore.state.tasks.options import failure_bytes
+from kvstore.state.tasks.reads import TASKS, definition_bytes
+from kvstore.state.tasks.tables import aliases
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.task_store import TaskStore
+from kvstore.state.tasks.timer_rows import DEADLINE, MILLISECOND, START_TIMEOUT, timer_row
+
+RESERVATIONS: Final = b"R"
+
+
+def store_definition(store: TaskStore, task: Task, queue: str, id_: str, now: int) -> None:
+    """Store a new task and count its bytes. A workflow run also gets its journal."""
+    totals = store.ledger.totals
+    is_indexed = store.level >= LEVEL_TASK_INDEX and not is_subscription(queue)
+    if is_indexed:
+        store.mark_indexed_if_empty()
+        aliases.add_task(store.rows, task, now)
+        # The tasks of one entry share `now`, but need distinct times to be listed in their order.
+        submitted = max(now, totals.submitted + 1)
+        task.submitted = submitted
+        totals.submitted = submitted
+
+    definition = task.SerializeToString()
+    store.rows.put_large(TASKS + id_.encode(), definition)
+    size = len(definition) + TASK_BYTES
+    totals.bytes += size
+    if is_indexed:
+        store.ledger.usage.add(queue, size)
+    if task.is_workflow:
+        store.journals.open(id_, queue if is_indexed else "")
+
+
+def new_delivery(task: Task) -> Delivery:
+    """Return the ledger's record of a task. Setting fields is slow, so the options that most tasks lack are skipped."""
+    delivery = Delivery(queue=task.queue, item=task.id)
+    if task.priority or task.run_timeout_ms or task.order:
+        delivery.priority = task.priority
+        delivery.hold_ms = task.run_timeout_ms
+        delivery.order = task.order
+    if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
+        options = TaskDelivery(
+            heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
+        )
+        delivery.task.CopyFrom(options)
+    if task.HasField("parent"):
+        delivery.task.parent.CopyFrom(task.parent)
+    if submitted := task.submitted:
+        delivery.listing = listing_of(task, task.ByteSize(), submitted)
+    return delivery
+
+
+def enqueue_after_delay(store: TaskStore, task: Task, now: int) -> None:
+    """Enqueue a task, to start after its delay and not before its start time."""
+    start = 0
+    if task.start_time_ms:
+        start = task.start_time_ms * MILLISECOND + cluster_time.time_offset(store.rows)
+    enqueue_task(store, task, now, max(now + task.delay_ms * MILLISECOND, start))
+
+
+def enqueue_task(store: TaskStore, task: Task, now: int, start_at: int) -> None:
+    """Enqueue a task that may start at `start_at`, and set the timers of its start timeout and deadline."""
+    delivery = new_delivery(task)
+    if not task.payload and delivery.listing:  # `read_options` may have left out a large payload
+        delivery.listing = listing_of(task, definition_bytes(store.rows, task.id), task.submitted)
+    if task.waits_for:
+        stop_waiting_for_group(store, new_delivery(task))
+
+    if task.start_timeout_ms:
+        latest_start = max(now, start_at) + task.start_timeout_ms * MILLISECOND
+        delivery.task.late = store.set_timer(latest_start, START_TIMEOUT, task.id)
+    if task.deadline_ms and store.level >= LEVEL_TRANSACTIONS:
+        deadline = max(now, start_at) + task.deadline_ms * MILLISECOND
+        delivery.task.deadline = timer_row(deadline, store.set_timer(deadline, DEADLINE, task.id))
+    if store.level >= LEVEL_FINISHED_LIMIT:
+        reserved = failure_bytes(task)
+        if reserved:
+            delivery.task.reserved_bytes = reserved
+            store.ledger.totals.bytes += reserved
+
+    delivery.at = start_at
+    if delivery.order:  # the task has an ordering key
+        enqueue_in_order(store.ledger, delivery, now)
+    else:
+        store.ledger.enqueue(delivery, now)
+
+
+def wait_for_group(store: TaskStore, task: Task) -> None:
+    """Index a final task that waits for its group, and reserve the space that its failure would need."""
+    listing = new_delivery(task).listing
+    write_rows(store.rows, listing, task.queue, task.id, BLOCKED, PRESENT)
+    if not listing or store.level < LEVEL_FINISHED_LIMIT:
+        return
+    reserved = failure_bytes(task)
+    if reserved:
+        store.rows.put(RESERVATIONS + task.id.encode(), pack_u64(reserved))
+        store.ledger.totals.bytes += reserved
+
+
+def stop_waiting_for_group(store: TaskStore, delivery: Delivery) -> None:
+    write_rows(store.rows, delivery.listing, delivery.queue, delivery.item, BLOCKED, ABSENT)
+    row = RESERVATIONS + delivery.item.encode()
+    if (reserved := store.rows.get(row)) is not None:
+        store.rows.put(row, None)
+        store.ledger.totals.bytes -= unpack_u64(reserved)

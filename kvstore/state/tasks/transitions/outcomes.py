@@ -1,0 +1,116 @@
+"""Storing and deleting the outcome (TaskEnd) of a finished task, with its index rows and byte counts.
+
+Bytes are counted for the whole cluster in `ledger.totals`. Those of an indexed task are also counted for its queue, in
+`ledger.usage`. A task is indexed if it has a *listing*, which locates its rows in the index. Its *prunable* bytes are
+those that the leader may free early when space is short.
+"""
+
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX
+from kvstore.pb.tasks_pb2 import DONE, FAILED, Delivery, Task, TaskEnd
+from kvstore.state.tasks.ledger.deliveries import NO_WORKER
+from kvstore.state.tasks.ledger.index import (
+    ABSENT,
+    PRESENT,
+    PRUNABLE,
+    TASK_BYTES,
+    is_run,
+    listing_of,
+    prunable_definition_bytes,
+    write_rows,
+)
+from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, read_options
+from kvstore.state.tasks.tables import finished
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.journals import journal_bytes
+from kvstore.state.tasks.task_store import TaskStore
+from kvstore.state.tasks.transitions.creation import stop_waiting_for_group
+
+
+def store_outcome(store: TaskStore, queue: str, id_: str, delivery: Delivery, outcome: TaskEnd, is_kept: bool) -> None:
+    """Store the outcome of a task that has just finished. `delivery` was the ledger's record of the task."""
+    if store.level >= LEVEL_TASK_INDEX:
+        _take_over_from_delivery(store, queue, id_, delivery, outcome)
+        index_outcome(store, queue, id_, outcome, is_kept=is_kept)
+    store.rows.put_large(ENDS + id_.encode(), outcome.SerializeToString())
+
+    state = outcome.state
+    if state == FAILED:
+        store.ledger.edit_queue(queue).dead += 1
+    if state != DONE:
+        store.rows.put(UNSUCCESSFUL + id_.encode(), b"")
+    store.finished_ids.append(id_)
+
+
+def rewrite_outcome(store: TaskStore, id_: str, outcome: TaskEnd) -> None:
+    """Store an outcome whose fields have changed."""
+    store.rows.put_large(ENDS + id_.encode(), outcome.SerializeToString())
+
+
+def delete_outcome(store: TaskStore, task: Task, outcome: TaskEnd) -> None:
+    """Delete the outcome of a finished task, so that the task can be retried or removed."""
+    store.rows.delete_large(ENDS + task.id.encode(), outcome.ByteSize())
+    store.ledger.totals.bytes -= len(outcome.result) + outcome.error_size
+    unindex_outcome(store, task.queue, task.id, outcome)
+    if outcome.state == FAILED:
+        store.ledger.edit_queue(task.queue).dead -= 1
+    if outcome.state != DONE:
+        store.rows.put(UNSUCCESSFUL + task.id.encode(), None)
+
+
+def _take_over_from_delivery(store: TaskStore, queue: str, id_: str, delivery: Delivery, outcome: TaskEnd) -> None:
+    """Copy a task's listing and start time to its outcome, and release the space that its delivery took."""
+    if listing := delivery.listing:
+        was_enqueued = delivery.number != 0
+        if not was_enqueued:  # a final task that was still waiting for its group
+            stop_waiting_for_group(store, delivery)
+        if delivery.holder != NO_WORKER or is_run(listing):
+            outcome.started = delivery.started
+        if delivery.error_bytes:
+            store.ledger.usage.add(queue, -delivery.error_bytes)
+        outcome.listing = listing
+    elif outcome.state == FAILED and is_subscription(queue):  # a message is indexed only as a dead letter
+        outcome.listing = listing_of(read_options(store.rows, id_), size=0, submitted=outcome.time)
+
+
+def index_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd, *, is_kept: bool = True) -> None:
+    """Add a finished task to the index, and its result to the usage. The caller stores `outcome`.
+
+    is_kept: the task must not be pruned.
+    """
+    listing = outcome.listing
+    if not listing:
+        return
+    state = outcome.state
+    size = _outcome_bytes(queue, outcome)
+    prunable = 0
+    if state != FAILED and not is_kept:
+        prunable = size + prunable_definition_bytes(listing)
+        if is_run(listing):
+            journal = store.journals.head(id_)
+            if journal is not None:
+                prunable += journal_bytes(journal)
+        if prunable < TASK_BYTES:
+            # Pruning leaves TASK_BYTES of a completed task, so a smaller gain is not worth losing its result.
+            # A cancelled task is deleted entirely, which frees those TASK_BYTES.
+            prunable = 0 if state == DONE else TASK_BYTES
+        outcome.prunable_bytes = prunable
+
+    # The index lists prunable tasks under states of their own.
+    index_state = state + PRUNABLE if prunable else int(state)
+    write_rows(store.rows, listing, queue, id_, index_state, PRESENT)
+    store.ledger.usage.add(queue, size, prunable)
+    finished.count_task(store.rows, store.ledger, queue, id_, outcome, sign=1)
+
+
+def unindex_outcome(store: TaskStore, queue: str, id_: str, outcome: TaskEnd) -> None:
+    if listing := outcome.listing:
+        index_state = outcome.state + PRUNABLE if outcome.prunable_bytes else int(outcome.state)
+        write_rows(store.rows, listing, queue, id_, index_state, ABSENT)
+        store.ledger.usage.add(queue, -_outcome_bytes(queue, outcome), -outcome.prunable_bytes)
+        finished.count_task(store.rows, store.ledger, queue, id_, outcome, sign=-1)
+
+
+def _outcome_bytes(queue: str, outcome: TaskEnd) -> int:
+    """Return what finishing adds to the usage of a task's queue. A message counts only once it is dead-lettered."""
+    size = len(outcome.result) + outcome.error_size
+    return size + TASK_BYTES if is_subscription(queue) else size

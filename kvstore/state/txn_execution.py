@@ -1,0 +1,204 @@
+"""Carries out the operations of a txn that has passed all checks, and builds its response.
+
+Every member makes the writes, but only the member on which the caller waits builds a response. There, a Meter limits
+what is read and kept for it. If the response grows too costly, it is dropped, and the writes continue.
+"""
+
+from collections.abc import Iterator
+from typing import final
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.deletes import delete_keys
+from kvstore.mvcc.encoding import KVS_TAG, field, key_of, range_response
+from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.reads.range import range_, range_point
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import Reader
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.mvcc.ttls import MILLISECOND, NEVER
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
+from kvstore.state.counters import increment
+from kvstore.state.expiry import expire, time_to_live
+from kvstore.state.txn_encoding import (
+    RESPONSE_DELETE,
+    RESPONSE_EXPIRE,
+    RESPONSE_INCREMENT,
+    RESPONSE_PUT,
+    RESPONSE_RANGE,
+    RESPONSE_SIGNAL,
+    RESPONSE_TIME_TO_LIVE,
+    RESPONSE_TXN,
+    SUCCEEDED,
+    append_response,
+    delete_response,
+)
+
+
+def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
+    """Write the key, and return its previous encoded KeyValue, or None if the key is new."""
+    key = request.key
+    prev = group.get_latest(key)
+    value = request.value
+    lease = request.lease
+    if request.ignore_value or request.ignore_lease:
+        assert prev is not None, "refuse_put lets ignore_* pass only on a live key"
+        before = KeyValue.FromString(prev)
+        if request.ignore_value:
+            value = before.value
+        if request.ignore_lease:
+            lease = before.lease
+
+    deadline = NEVER
+    keeps_ttl = False
+    if isinstance(request, KeysPutRequest):
+        if request.ttl_ms:
+            deadline = group.entry_time + request.ttl_ms * MILLISECOND
+        else:
+            keeps_ttl = request.keep_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS
+    if keeps_ttl and prev is not None:
+        deadline = group.deadline_of(key, prev)
+
+    group.put(key, value, lease, prev)
+    if deadline != NEVER:
+        group.set_ttl(key, deadline, kept=keeps_ttl)
+    return prev
+
+
+@final
+class Execution:
+    """Carries out one request's operations."""
+
+    def __init__(self, reader: Reader, meter: Meter | None) -> None:
+        """`meter` is None if no caller on this member waits for the response."""
+        self._reader = reader
+        self._response_meter = meter
+        self.error: KvError | None = None  # why there is no response
+
+    def _drop_response(self, meter: Meter, error: KvError) -> None:
+        meter.release()
+        self._response_meter = None
+        self.error = error.fresh()
+
+    def _reserve(self, kvs: list[bytes]) -> bool:
+        """Reserve memory for KeyValues, and return whether they go into the response."""
+        if self._response_meter is None:
+            return False
+        try:
+            self._response_meter.keep(kvs)
+        except KvError as error:
+            self._drop_response(self._response_meter, error)
+            return False
+        return True
+
+    def _put(self, group: WriteGroup, request: AnyPut) -> bytes:
+        prev = put_key(group, request)
+        if request.prev_kv and prev is not None and self._reserve([prev]):
+            return field(KVS_TAG, prev)
+        return b""
+
+    def _delete_key(self, group: WriteGroup, request: DeleteRangeRequest) -> bytes:
+        prev = group.get_unexpired(request.key)
+        if prev is None:
+            return b""
+        group.delete(request.key, prev)
+        returns_prev = request.prev_kv and self._reserve([prev])
+        return delete_response(deleted=1, prev_kvs=[prev] if returns_prev else [])
+
+    async def _delete_range(self, group: WriteGroup, request: DeleteRangeRequest) -> bytes:
+        """Delete a range. Expired keys are deleted too, but the response neither counts nor returns them."""
+        low, high = range_bounds(request.key, request.range_end)
+        expired_until = group.expired_until()  # 0 if no key has expired
+        prev_kvs: list[bytes] = []
+        unexpired_count = 0
+
+        def on_deleted(kvs: list[bytes]) -> None:
+            nonlocal unexpired_count
+            if expired_until:
+                kvs = [kv for kv in kvs if group.deadline_of(key_of(kv), kv) > expired_until]
+                unexpired_count += len(kvs)
+            if request.prev_kv and self._reserve(kvs):
+                prev_kvs.extend(kvs)
+            else:
+                prev_kvs.clear()  # frees the memory of a dropped response
+
+        needs_values = request.prev_kv or expired_until != 0
+        total_count = await delete_keys(group, low, high, on_deleted if needs_values else None)
+        return delete_response(unexpired_count if expired_until else total_count, prev_kvs)
+
+    async def _range(self, group: WriteGroup | None, request: RangeRequest) -> bytes:
+        if self._response_meter is None:
+            return b""
+        if group is not None and request.revision > 0:
+            # Reads of past revisions bypass the write group, so write its pending rows to RocksDB first.
+            await group.spill(group.budget())
+        try:
+            # A plain get, as after a failed compare-and-swap, needs no scan
+            if request == RangeRequest(key=request.key):
+                result = range_point(self._reader, request.key)
+                self._response_meter.examine(result.count, sum(map(len, result.kvs)))
+                self._response_meter.keep(result.kvs)
+            else:
+                result = await range_(self._reader, request, self._response_meter)
+        except KvError as error:
+            self._drop_response(self._response_meter, error)
+            return b""
+        return range_response(b"", result.kvs, result.count, result.more)
+
+    async def operation(self, group: WriteGroup | None, op: AnyOp) -> tuple[bytes, bytes]:  # noqa: PLR0911
+        """Carry out an operation other than a nested txn. Returns its tag in a ResponseOp, and its response body."""
+        kind = op.WhichOneof("request")
+        if kind == "request_range":
+            body = await self._range(group, op.request_range)  # mypyc cannot compile an await inside a tuple
+            return RESPONSE_RANGE, body
+        if isinstance(op, KeysOp) and kind == "request_time_to_live":
+            return RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
+
+        assert group is not None, "a txn that writes runs in a group"
+        if kind == "request_put":
+            return RESPONSE_PUT, self._put(group, op.request_put)
+        if isinstance(op, KeysOp) and kind == "request_increment":
+            return RESPONSE_INCREMENT, increment(group, op.request_increment)
+        if isinstance(op, KeysOp) and kind == "request_expire":
+            return RESPONSE_EXPIRE, expire(group, op.request_expire)
+        if kind == "request_signal":
+            return RESPONSE_SIGNAL, b""  # the caller sends the signals after the txn
+
+        delete = op.request_delete_range
+        group.deletes += 1
+        if not delete.range_end:
+            return RESPONSE_DELETE, self._delete_key(group, delete)
+        body = await self._delete_range(group, delete)
+        return RESPONSE_DELETE, body
+
+    async def txn(
+        self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None
+    ) -> list[bytes]:
+        """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies.
+
+        `group` is None for a read-only txn. `path` yields whether the compares hold, for each txn as it is reached.
+        `budget` is the time slice after which the event loop may serve others.
+        """
+        budget = budget or self._reader.budget()
+        succeeded = next(path)
+        parts = [SUCCEEDED] if succeeded else []
+        branch = request.success if succeeded else request.failure
+        for op in branch:
+            if op.HasField("request_txn"):
+                tag = RESPONSE_TXN
+                body = await self.txn(group, op.request_txn, path, budget)
+            else:
+                tag, response = await self.operation(group, op)
+                body = [response]
+
+            builds_response = self._response_meter is not None
+            if builds_response:
+                append_response(parts, tag, body, self._reader.latest_revision)
+            else:
+                parts.clear()
+            await budget.pause_if_spent()
+        return parts

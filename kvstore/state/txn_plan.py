@@ -1,0 +1,120 @@
+"""Decides which operations of a txn will run, and whether the state allows them. Nothing is written here.
+
+A txn's *path* says whether the compares hold, first for the txn itself and then for each nested txn that runs. For
+example, [True, False] takes the txn's success branch, and the failure branch of the txn that is nested in it.
+
+An EntryCost limits what every member must read to apply one request. Its `compares` covers all reads that decide the
+request's effect, and so also those for puts and quotas. Its `copies` covers the values that are written again.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvstore import errors
+from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
+from kvstore.errors import KvError
+from kvstore.mvcc.entry_cost import EntryCost
+from kvstore.mvcc.store import Reader
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.state import txn_quotas
+from kvstore.state.checks import single_key
+from kvstore.state.compares import choose_path
+from kvstore.state.counters import new_values
+
+_OPEN_END: Final = b"\0"  # the range_end that means "all keys from `key` on"
+
+
+async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
+    """Choose the txn's branches, and add the reads that they need on every member to `cost`. Raises KvError."""
+    time_slice = reader.budget()
+    read_limit = None if cost is None else cost.compares
+    path = await choose_path(reader, request, read_limit, time_slice)
+    if cost is not None:
+        for op in ops_on_path(request, iter(path)):
+            if op.HasField("request_put"):
+                charge_put(reader, op.request_put, cost)
+            elif key := single_key(op):
+                cost.compares.charge(keys=0, size=len(reader.get_latest(key) or b""))
+            await time_slice.pause_if_spent()
+    return path
+
+
+def ops_on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
+    """The operations that will run, nested ones included."""
+    branch = request.success if next(path) else request.failure
+    for op in branch:
+        if op.HasField("request_txn"):
+            yield from ops_on_path(op.request_txn, path)
+        else:
+            yield op
+
+
+def charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
+    """Add to `cost` the size of the stored value, if ignore_value or ignore_lease needs it. Raises KvError."""
+    if request.ignore_value:
+        cost.copies.charge(keys=0, size=len(reader.get_latest(request.key) or b""))
+    elif request.ignore_lease:
+        cost.compares.charge(keys=0, size=len(reader.get_latest(request.key) or b""))
+
+
+async def check_writes(
+    group: WriteGroup, ops: list[AnyOp], cost: EntryCost, completed_queue: str | None = None
+) -> None:
+    """Raise KvError if the state does not allow one of the operations that will run."""
+    check_path(group, ops)
+    # All operations of a txn have one type: etcd's, or KeysOp, which adds increments and TTLs.
+    may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
+    counters = new_values(group, ops) if may_increment else {}
+    if group.quotas is not None:
+        await txn_quotas.check_txn(group, ops, counters, cost.compares, completed_queue)
+
+
+def check_path(reader: Reader, ops: list[AnyOp]) -> None:
+    """Raise the first error among the operations that will run, before anything is changed (etcd checkTxn).
+
+    A put may follow an open-ended delete of its key. With ignore_value or ignore_lease, that put needs the deleted key
+    and is refused here. etcd lacks this check, and crashes.
+    """
+    deleted_from: bytes | None = None  # the txn has so far deleted all keys from this one on
+    for op in ops:
+        refused = None
+        if op.HasField("request_put"):
+            put = op.request_put
+            refused = refuse_put(reader, put)
+            if refused is None and deleted_from is not None:
+                needs_key = put.ignore_value or put.ignore_lease
+                if needs_key and put.key >= deleted_from:
+                    refused = errors.KEY_NOT_FOUND
+        elif op.HasField("request_delete_range"):
+            delete = op.request_delete_range
+            if delete.range_end == _OPEN_END:
+                deleted_from = delete.key if deleted_from is None else min(deleted_from, delete.key)
+        elif op.HasField("request_range"):
+            refused = refuse_revision(reader, op.request_range.revision)
+        if refused is not None:
+            raise refused.fresh()
+
+
+def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
+    """Return why the state does not allow a put, or None. As in etcd, the lease is checked before the key."""
+    if request.lease and not reader.has_lease(request.lease):
+        return errors.LEASE_NOT_FOUND
+    needs_key = request.ignore_value or request.ignore_lease
+    if needs_key and reader.get_unexpired(request.key) is None:
+        return errors.KEY_NOT_FOUND
+    return None
+
+
+def refuse_revision(reader: Reader, revision: int) -> KvError | None:
+    """Return the error for an invalid revision of a range in a txn, or None (etcd checkRange).
+
+    Unlike in a plain Range, a negative revision is compared with the compact revision. Before the first compaction,
+    the compact revision is -1 in etcd and 0 here.
+    """
+    if revision > reader.current_revision:
+        return errors.FUTURE_REVISION
+    oldest = reader.compact_revision or -1
+    if revision and revision < oldest:
+        return errors.COMPACTED
+    return None
