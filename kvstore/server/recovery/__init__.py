@@ -16,6 +16,8 @@ Shipping the log to a timeline (kvstore/backup/complete/timeline.py):
     roles.py                decides which member ships
     standby.py              notices on a follower that the leader does not ship
     writer.py               appends a member's entries to a timeline; writer_loops.py and retries.py decide when
+    base_writer.py          renews the base backup; it shares encryption_keys.py and uploads.py with writer.py
+    timeline_checks.py      notices files that are missing, unreadable or from a clone
     parts.py                the entries in a part of a timeline
     destinations.py         opens --backup-url and --backup-dir, which destination_checks.py watches
     coverage.py             what a member knows that its timeline can restore (chain.py, corruption_marks.py)

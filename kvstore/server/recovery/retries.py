@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, final
 
-from kvstore.server.recovery.writer import Diverged
+from kvstore.server.recovery.timeline_checks import Diverged
 
 FIRST_RETRY_SECONDS: Final = 0.25
 RETRY_SECONDS_MAX: Final = 4.0

@@ -29,11 +29,14 @@ from kvstore.server.members import static_join
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import MEMBERS
 from kvstore.server.recovery import (
+    base_writer,
     bootstrap,
     coverage,
     destination_checks,
     part_reader,
+    timeline_checks,
     unattended_restore,
+    uploads,
     writer,
     writer_loops,
 )
@@ -418,7 +421,10 @@ class World(Environment):
             timeline.secrets: {"token_hex": lambda size: f"{names.below(256**size):0{2 * size}x}"},
             destination_checks: run | {"CHOICE_SECONDS": 20.0},
             writer_loops: {"PRUNE_SECONDS": 10.0, "READ_BACK_SECONDS": 20.0, "RENEW_RETRY_SECONDS_MAX": 4.0},
-            writer: run | {"RENEW_PARTS": self.rng.choice([1, 4, 10, 1000])},
+            writer: run,
+            timeline_checks: run,
+            uploads: run,
+            base_writer: run | {"RENEW_PARTS": self.rng.choice([1, 4, 10, 1000])},
             coverage: run | {"FULL_LISTING_SECONDS": AUDIT},
             unattended_restore: run | {"query_views": self._look},
             bootstrap: run | {"query_views": self._look, "serve_identity": self._serve_identity},

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.server.recovery import destination_checks, retries, roles, shipper, writer, writer_loops
+from kvstore.server.recovery import destination_checks, retries, roles, shipper, uploads, writer_loops
 
 
 @pytest.fixture(scope="module")
@@ -21,5 +21,5 @@ def quick() -> Iterator[None]:
             (writer_loops, "RENEW_RETRY_SECONDS_MAX"),
         ):
             patch.setattr(module, name, 0.01)
-        patch.setattr(writer, "COUNT_SECONDS", 30.0)  # or a stall would ship an earlier count of keys
+        patch.setattr(uploads, "COUNT_SECONDS", 30.0)  # or a stall would ship an earlier count of keys
         yield

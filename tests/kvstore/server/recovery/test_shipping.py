@@ -19,7 +19,7 @@ from kvstore.embedded import Member
 from kvstore.mvcc.engine import Engine
 from kvstore.server.maintenance import leftovers, local_erasure
 from kvstore.server.members.levels.first_level import FirstLevel
-from kvstore.server.recovery import shipper, writer
+from kvstore.server.recovery import base_writer, shipper
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.kvstore.server.erasing_support import files_with
@@ -223,7 +223,7 @@ def test_shipping_recovers_after_an_outage_of_the_destination(
 
 
 def test_base_backups_are_renewed_and_old_ones_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "RENEW_PARTS", 1)
+    monkeypatch.setattr(base_writer, "RENEW_PARTS", 1)
     folder = tmp_path / "backups"
     with running(tmp_path / "data", backup_dir=str(folder), backup_log_retention="1ms") as client:
         for key in "abcd":

@@ -14,7 +14,7 @@ from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.timeline import Heartbeat
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
-from kvstore.server.recovery import coverage, progress, shipper, writer, writer_loops
+from kvstore.server.recovery import base_writer, coverage, progress, shipper, writer_loops
 from tests.kvstore.server.recovery.support import (
     files_of,
     flip_byte,
@@ -119,7 +119,7 @@ def test_a_restored_member_without_the_key_does_not_ship_beside_an_encrypted_log
 def test_hanging_base_backup_upload_does_not_block_log_parts(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MIN", 600)
     monkeypatch.setattr("kvstore.backup.complete.link.TIMEOUT_SECONDS_MAX", 600)
-    monkeypatch.setattr(writer, "RENEW_PARTS", 1)
+    monkeypatch.setattr(base_writer, "RENEW_PARTS", 1)
     with Member(backup_url=URL) as member, SyncClient(member.address) as client:
         put_shipped(client, URL, "a")
         s3.fault = lambda request: request.verb == "PUT" and "/base/" in request.key and request.hang()
@@ -144,7 +144,7 @@ def test_shipping_works_with_write_only_credentials(s3: FaultyS3, tmp_path: Path
 
 
 def test_delete_refused_during_pruning_is_logged(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "RENEW_PARTS", 1)
+    monkeypatch.setattr(base_writer, "RENEW_PARTS", 1)
     s3.fault = lambda request: request.verb == "DELETE" and request.key in s3.files and request.refuse(403, "Locked")
     with Member(backup_url=URL, backup_log_retention="1ms") as member, SyncClient(member.address) as client:
 
