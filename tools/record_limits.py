@@ -17,7 +17,7 @@ from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.http1 import Http1Limits
-from kvstore.server import lease_shares, passwords, user_quotas
+from kvstore.server import lease_shares, open_streams, passwords
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms
 from kvstore.server.members.changes import learner_joins
@@ -208,8 +208,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "has stalled for {} s": [Http1Limits().still_seconds],
     "| overflow HTTP/1.1 connections | {}, each for {} s": [Http1Limits().overflow_max, Http1Limits().overflow_seconds],
     # Streams
-    "(each method by itself) | {} | {}": [*user_quotas.SLOTS],
-    "| `Diff` | {} | {}": [*user_quotas.SLOTS_BY_METHOD["/kvstore.v1.History/Diff"]],
+    "(each method by itself) | {} | {}": [*open_streams.SLOTS],
+    "| `Diff` | {} | {}": [*open_streams.SLOTS_BY_METHOD["/kvstore.v1.History/Diff"]],
     "| `Digest` | {} | {}": [*history.DIGEST_SLOTS],
     "`Observe` together | {} | {}": [*lock_queue.WAITER_SLOTS],
     "only for root | | {}": [save.FILES_MAX],

@@ -22,17 +22,8 @@ from typing import Any, Final, final
 import structlog
 
 from kvstore.backup.etcd.save import SnapshotFiles
-from kvstore.common.failpoints import fail, fail_async
-from kvstore.errors import (
-    BAD_LEADER_TRANSFEREE,
-    LEADER_CHANGED,
-    NOT_LEADER,
-    TIMEOUT,
-    TIMEOUT_CONNECTION_LOST,
-    TIMEOUT_LEADER_FAIL,
-    KvError,
-)
-from kvstore.mvcc.events import RevisionEvents
+from kvstore.common.failpoints import fail_async
+from kvstore.errors import KvError
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2
@@ -45,6 +36,7 @@ from kvstore.server.data.directory import OpenMember
 from kvstore.server.data.rollback import RollbackGuard
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
+from kvstore.server.leadership import Leadership
 from kvstore.server.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.corruption import CorruptionMonitor
@@ -63,12 +55,16 @@ from kvstore.server.members.overview import Overview
 from kvstore.server.members.peers import Peers
 from kvstore.server.members.rejections import LOST_DATA
 from kvstore.server.members.versions import ClusterVersions
+from kvstore.server.node_settings import node_config
 from kvstore.server.recovery.shipper import LogShipper
-from kvstore.server.requests.batcher import DEADLINE_CHECK_SECONDS, Batcher
+from kvstore.server.requests.batcher import Batcher, MemberState
+from kvstore.server.requests.forwarded_requests import ForwardedRequests
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.linger import BatchLinger
+from kvstore.server.requests.own_requests import OwnRequests
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
+from kvstore.server.sinks import Sinks
 from kvstore.server.space import runner
 from kvstore.server.space.history_pruning import HistoryPruner
 from kvstore.server.space.jobs import SpaceJobs
@@ -77,27 +73,24 @@ from kvstore.server.space.reserve import Reserve
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
 from kvstore.server.tasks import schedule_check
 from kvstore.server.tasks.timers import TaskClock
-from kvstore.server.timeout_advice import TimeoutAdvice
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster.members import OTHER_INSTANCE
 from kvstore.state.command import Op
-from raft.config import Config
+from kvstore.state.queue_commands import Tasks
+from kvstore.state.receipts import Receipts
 from raft.core.ports import Tracer
 from raft.errors import LostEntries, PeerRefused, Stopped
 from raft.fitness.rule import Condition, Fitness
-from raft.node import Node, NodeConfig, Status
+from raft.node import Node, Status
 from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport
 from raft.types import NO_NODE, Role
 
-log = structlog.get_logger(__name__)
+logger = structlog.get_logger(__name__)
 
-# Thrifty replication: entries for followers outside the fastest majority are delayed by up to this long. That is enough
-# to batch a few consecutive writes of one client.
-THRIFT_SECONDS: Final = 0.005
-INLINE_BYTES_MAX: Final = 64 << 10  # larger log writes run in a thread, so an entry can be applied meanwhile
+DEADLINE_CHECK_SECONDS: Final = 0.25  # the interval at which the deadlines of requests are checked
 PUBLISH_RETRY_SECONDS: Final = 0.5
 
 
@@ -107,37 +100,9 @@ def _watch_limits(config: ServerConfig) -> WatchLimits:
     )
 
 
-def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
-    return NodeConfig(
-        core=Config(
-            node_id=member_id,
-            election_ticks=config.election_timeout // config.heartbeat_interval,
-            pre_vote=config.pre_vote,
-        ),
-        tick_seconds=config.heartbeat_interval / 1000,
-        initial_election_tick_advance=config.initial_election_tick_advance,
-        sync="thread" if config.sync == "thread" else "inline",
-        inline_bytes_max=INLINE_BYTES_MAX,
-        thrift_seconds=THRIFT_SECONDS,
-        snapshot_bytes_per_second=config.snapshot_bytes_per_second,
-        catch_up_bytes=config.snapshot_catchup_bytes,
-        catch_up_entries=config.snapshot_catchup_entries,
-        check_fitness=True,
-    )
-
-
 @final
 class KvServer:
     """One member. Create it on the event loop and call `start`; call `stop` at shutdown."""
-
-    # Called after results were passed to the clients' callbacks.
-    on_results: Callable[[], None] = staticmethod(lambda: None)
-    leader_changes = 0  # how often a new leader became known
-    _role = Role.FOLLOWER
-    _is_stalled = False
-    leader_id = NO_NODE  # stays NO_NODE while no leader is known
-    _leader_since = 0.0  # when the current leader became known, by the monotonic clock
-    _timer: asyncio.TimerHandle | None = None
 
     def __init__(
         self,
@@ -155,13 +120,12 @@ class KvServer:
         """
         runtime = Runtime() if runtime is None else runtime
         self._clock = runtime.clock
-        self._cpu_clock = runtime.cpu_clock
         self.config = config
         self.member_id = member.identity.member_id
         self.cluster_id = member.identity.cluster_id
         self.identity = member.identity
         self.store = member.store
-        self.log = member.storage
+        self.log = member.storage  # the Raft log
         self.cluster = member.cluster
         self.headers = Headers(self.cluster_id, self.member_id, member.loaded.hard_state.term)
         self.header = self.headers.encode
@@ -169,34 +133,24 @@ class KvServer:
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
         self._commit_at_start = member.loaded.hard_state.commit
-        self._timeout_advice = TimeoutAdvice(config.election_timeout)
+
+        self.leader_id = NO_NODE  # stays NO_NODE while no leader is known
+        self.raft_term = member.loaded.hard_state.term
+        self._is_stalled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._background = Background()
+        self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.leader_calls = self._peer_calls() if make_leader_calls is None else make_leader_calls(self)
 
         # Each `_make_` method creates a group of components as attributes. Later groups use the earlier ones.
         self._make_membership(member, runtime)
         self._make_maintenance(member)
-        self.leases = Leases(self, self.leader_calls)
-        self.auth = Auth(self, config.auth)
-        self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
-        self._batcher = self._make_batcher(member.bootstraps_with_features)
+        self._make_request_path(member)
         self._make_storage(member)
         self.overview = Overview(self, self.leader_calls, self.peers, self.autopilot, self.shipper.status)
-
-        self.node = Node(
-            node_config(self.member_id, config),
-            member.storage,
-            self._make_machine(),
-            transport,
-            proposals=self._batcher,
-            runtime=runtime,
-            tracer=tracer,
-            loaded=member.loaded,
-        )
-        self._listen()
-        self.reads = ReadBarrier(self.node, config.request_timeout, self._timeout_error, self._spawn)
-        self.raft_term = member.loaded.hard_state.term
-        self._background = Background()
-        self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        self._make_sinks()
+        self._make_node(member, runtime, tracer)
+        self._subscribe()
 
     def _make_membership(self, member: OpenMember, runtime: Runtime) -> None:
         calls = self.leader_calls
@@ -205,6 +159,7 @@ class KvServer:
         self.membership = Membership(self, calls, self.peers, self.failure_detector)
         self.admission = Admission(self, calls, self.peers, self.membership, self.transport)
         self.autopilot: AutopilotLoop = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
+        self._leadership = Leadership(self, self.peers, self.transport)
         self.versions = ClusterVersions(self, calls, self.peers)
         self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
         self.features = FeatureGate(self, calls, self.peers, self.published)
@@ -225,6 +180,37 @@ class KvServer:
         local_erasure = LocalErasure(self, member.storage, member.folders, self.snapshot_files)
         self.eraser = Eraser(self, calls, self.peers, self.features, local_erasure)
 
+    def _make_request_path(self, member: OpenMember) -> None:
+        config = self.config
+        self.leases = Leases(self, self.leader_calls)
+        self.auth = Auth(self, config.auth)
+        self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
+        self._rollback = RollbackGuard(self, self.peers, self.identity)
+
+        timeout_error = self._leadership.timeout_error
+        own = OwnRequests(
+            self.member_id, self.identity.boot, config.max_request_bytes, config.request_timeout, timeout_error
+        )
+        state = MemberState(
+            now=self.now,
+            term=lambda: self.node.term,
+            unapplied=lambda: self.node.last_index - self.store.applied_index,
+            stamp=self.clocks.stamp,
+            knows_time=self.clocks.prepare_to_stamp,
+            round_trip=lambda: self.node.round_trip,
+        )
+        linger = BatchLinger(asyncio.get_running_loop().call_later, self._wake_node)
+        self._batcher = Batcher(own, ForwardedRequests(config.max_request_bytes), state, linger)
+
+        has_applied_requests = bool(self.store.seen)
+        if member.bootstraps_with_features and not has_applied_requests:
+            self._batcher.poll_level_request = self.features.first_level.poll_request
+        if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
+            self._batcher.pending_start_check = self._rollback.check_before_first_proposal
+
+    def _wake_node(self) -> None:
+        self.node.wake()
+
     def _make_storage(self, member: OpenMember) -> None:
         self.housekeeper = Housekeeper(member.store, self.compactor, self.config.snapshot_count)
         self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
@@ -234,55 +220,53 @@ class KvServer:
             self, member.storage, self.backups, self.peers, self.features, self.published
         )
 
-    def _make_batcher(self, bootstraps_with_features: bool) -> Batcher:
-        later = asyncio.get_running_loop().call_later
-        batcher = Batcher(
-            self.member_id,
-            self.identity.boot,
-            request_bytes_max=self.config.max_request_bytes,
-            timeout=self.config.request_timeout,
-            now=self.now,
-            term=lambda: self.node.term,
-            unapplied=lambda: self.node.last_index - self.store.applied_index,
-            stamp=self.clocks.stamp,
-            knows_time=self.clocks.prepare_to_stamp,
-            timeout_error=self._timeout_error,
-            linger=BatchLinger(later, self._wake_node),
-            round_trip=lambda: self.node.round_trip,
+    def _make_sinks(self) -> None:
+        self._sinks: Sinks = Sinks(
+            replica=self,
+            batcher=self._batcher,
+            hub=self.hub,
+            leases=self.leases,
+            housekeeper=self.housekeeper,
+            quota=self.quota,
+            space=self.space,
+            # The alarms come after the versions, which they read.
+            cluster_caches=[self.peers, self.clocks, self.versions, self.alarms, self.eraser.local],
+            on_results=lambda: None,
         )
-        if bootstraps_with_features and not self.store.seen:  # no request has been applied yet
-            batcher.first_request = self.features.first_level.poll_request
-        self._rollback = RollbackGuard(self, self.peers, self.identity)
-        if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
-            batcher.may_begin = self._rollback.check_before_first_proposal
-        return batcher
 
-    def _wake_node(self) -> None:
-        self.node.wake()
-
-    def _make_machine(self) -> Machine:
+    def _make_node(self, member: OpenMember, runtime: Runtime, tracer: Tracer | None) -> None:
         applier = Applier(
             self.store,
             self.member_id,
             self.identity.boot,
-            self,
-            read_configuration,
-            self.leases.changed,
-            self.auth.changed,
+            sinks=self._sinks,
+            read_configuration=read_configuration,
+            lease_sink=self.leases.changed,
+            token_sink=self.auth.changed,
         )
-        self.tasks = applier.tasks
-        self.receipts = applier.receipts
-        return Machine(applier, self.housekeeper, self.snapshots, self.now, self._cpu_clock)
-
-    def _listen(self) -> None:
-        """Subscribe to the store, the node and the transport."""
-        self.tasks.on_mark.append(self.corruption.task_hashes.marked)
-        self.store.on_swap.append(self._swapped)
-        self.store.estimate_time = self.clocks.expiry_time
+        self.tasks: Tasks = applier.tasks
+        self.receipts: Receipts = applier.receipts
+        self.node: Node = Node(
+            node_config(self.member_id, self.config),
+            member.storage,
+            Machine(applier, self.housekeeper, self.snapshots, self.now, runtime.cpu_clock),
+            self.transport,
+            proposals=self._batcher,
+            runtime=runtime,
+            tracer=tracer,
+            loaded=member.loaded,
+        )
         self.catching_up = CatchUp(self, self.leader_calls, self.peers)
-        self.node.depute(self.catching_up.depute)
-        self.node.on_change.append(self._changed)
-        self.node.on_fitness.append(self._fitness_checked)
+        self.reads = ReadBarrier(self.node, self.config.request_timeout, self._leadership.timeout_error, self._spawn)
+
+    def _subscribe(self) -> None:
+        """Subscribe to the store, the node and the transport."""
+        self.tasks.on_mark.append(self.corruption.task_hashes.marked)  # at a mark, all members hash their tasks
+        self.store.on_swap.append(self._sinks.on_snapshot_installed)
+        self.store.estimate_time = self.clocks.expiry_time
+        self.node.depute(self.catching_up.depute)  # lets followers send snapshots in the leader's place
+        self.node.on_change.append(self._on_status_changed)
+        self.node.on_fitness.append(self._on_fitness_checked)
         self.node.on_configuration.append(self.peers.on_configuration)
         self.node.on_removed.append(self.peers.rejections.on_removed)
         self.transport.check_peer = self.peers.rejections.reason_to_reject
@@ -298,9 +282,11 @@ class KvServer:
         return self._clock() / 1e9
 
     def log_time(self) -> int:
+        """The timestamp that a log entry created now would get, in nanoseconds."""
         return self.clocks.log_time()
 
     def agreed_time(self) -> int:
+        """The time that a majority of the voters' wall clocks confirms, in nanoseconds."""
         return self.clocks.agreed_time()
 
     # For services
@@ -313,17 +299,30 @@ class KvServer:
     def leads(self) -> bool:
         return self.leader_id == self.member_id
 
+    @property
+    def leader_changes(self) -> int:
+        return self._leadership.changes
+
+    @property
+    def on_results(self) -> Callable[[], None]:
+        """The function that is called after results were passed to the clients' callbacks."""
+        return self._sinks.on_results
+
+    @on_results.setter
+    def on_results(self, callback: Callable[[], None]) -> None:
+        self._sinks.on_results = callback
+
     def status(self) -> Status:
         return self.node.status()
 
     @property
     def waiting_requests(self) -> int:
         """The number of requests of our own clients that have no response yet."""
-        return self._batcher.waiting
+        return self._batcher.own.waiting
 
     @property
     def failed_requests(self) -> int:
-        return self._batcher.failed
+        return self._batcher.own.failed
 
     def header_message(self, revision: int) -> rpc_pb2.ResponseHeader:
         return rpc_pb2.ResponseHeader(
@@ -337,7 +336,7 @@ class KvServer:
         """
         if not self.features.has_level:  # the cluster is below the newest feature level
             proposals = self.features.hold_back(proposals)
-        if self.reserve.is_near:  # the store may soon be nearly full
+        if self.reserve.may_refuse:
             proposals = self.reserve.admit(proposals)
         if self._batcher.add(proposals, self.now()):
             self.node.wake()
@@ -381,19 +380,7 @@ class KvServer:
 
     async def move_leader(self, to: int) -> None:
         """Hand leadership to member `to` for an operator, and suspend the leader priorities. Raises KvError."""
-        if not self.leads:
-            raise NOT_LEADER.fresh()
-        if to == self.member_id:
-            self.peers.views.chosen_term = self.node.term
-            return
-        if to not in [voter.id for voter in self.peers.voters()]:
-            raise BAD_LEADER_TRANSFEREE.fresh()
-        if not await self.node.transfer_leadership(to):
-            raise TIMEOUT.fresh()
-        if self.leader_id != to:
-            raise LEADER_CHANGED.fresh()
-        self.peers.views.chosen_term = self.node.term
-        await self.peers.views.exchange(to)  # pass `chosen_term` on now, since the operator may stop this member next
+        await self._leadership.move_to(to)
 
     # Starting and stopping
 
@@ -433,8 +420,8 @@ class KvServer:
 
         self.shipper.start()
         # The log is compacted through the shipper, which keeps unshipped entries
-        self._spawn(self.housekeeper.run(self.shipper.compact))
-        self._spawn(self.housekeeper.run_compaction())
+        self._spawn(self.housekeeper.run_flushes(self.shipper.compact))
+        self._spawn(self.housekeeper.run_deletions())
         for job in self.space.all():
             self._spawn(runner.run(self, job))
         self._spawn(self.eraser.local.run_rows(self.hub))
@@ -444,13 +431,13 @@ class KvServer:
         """Prepare to stop: if this member leads, hand leadership to another one that can be reached."""
         self.peers.is_stopping = True
         if self.leads and self.transport.connected():
-            log.info("transferring leadership")
+            logger.info("transferring leadership")
             if not await self.node.transfer_leadership(self.autopilot.successor()):
-                log.info("leadership transfer failed")
+                logger.info("leadership transfer failed")
 
     async def stop(self) -> None:
         """Fail waiting callers, stop the node and make the state durable. The caller closes the store."""
-        self._batcher.stop()
+        self._batcher.own.stop()
         self.reads.stop()
         self.leases.stop()
         await self.auth.stop()
@@ -478,9 +465,9 @@ class KvServer:
             self._failed.set_result(error)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        self._background.start(work).add_done_callback(self._task_ended)
+        self._background.start(work).add_done_callback(self._on_task_ended)
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_ended(self, task: asyncio.Task[None]) -> None:
         """Make the process exit if a background task has failed, so that the error cannot go unnoticed."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, Stopped):
@@ -492,12 +479,11 @@ class KvServer:
 
     def _on_timer(self) -> None:
         now = self.now()
-        self._batcher.expire(now)
+        self._batcher.own.expire(now)
         self.reads.expire(now)
         self.peers.tick(now)
-        if self.leads:
-            self._timeout_advice.check(self.node.round_trip, now - self._leader_since)
-        self._rollback.exit_if_boot_reused(self._batcher.sequence)
+        self._leadership.check_election_timeout(now)
+        self._rollback.exit_if_boot_reused(self._batcher.own.sequence)
         self._timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_SECONDS, self._on_timer)
 
     async def _publish(self) -> None:
@@ -516,98 +502,29 @@ class KvServer:
                 if error == OTHER_INSTANCE:
                     self.fail(PeerRefused(LOST_DATA))
                     return
-                log.info("waiting for a quorum, or to catch up with it", reason=error.message)
+                logger.info("waiting for a quorum, or to catch up with it", reason=error.message)
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
         self.clocks.saw_fresh_entry()
-        self._batcher.first_request = None  # the cluster's first entry, which sets its feature level, exists now
+        self._batcher.poll_level_request = None  # the cluster's first entry, which sets its feature level, exists now
         self.published.set()
-
-    # ApplySinks: called by the applier
-
-    def members(self) -> None:
-        """Refresh the components that cache the cluster's own rows, such as its members, version and alarms."""
-        self.peers.refresh()
-        self.clocks.refresh()
-        self.versions.refresh()
-        self.alarms.refresh()  # must come after `versions.refresh`, since it reads the version
-        self.eraser.local.refresh()
-
-    @property
-    def watched(self) -> bool:
-        return bool(self.hub.streams)
-
-    def events(self, batch: list[RevisionEvents]) -> None:
-        fail("watchBeforeNotify")
-        self.hub.notify(batch)
-
-    def results(self, results: list[tuple[int, Result]]) -> None:
-        self._batcher.results(results)
-        self.on_results()
-
-    def applied(self, index: int, term: int) -> None:
-        self._batcher.applied(term)
-        self.leases.applied_term = term
-        self.housekeeper.visible()
-        self.quota.applied()
-        self.space.applied()
-
-    def _swapped(self) -> None:
-        """Refresh after a snapshot has replaced the state, and fail our requests whose entries it skipped."""
-        self.members()
-        last_own_request = self.store.seen.get(self.member_id, (0, 0))  # its (boot, sequence)
-        self._batcher.fail_skipped(last_own_request)
-        self._batcher.applied(self.store.applied_term)
 
     # Called by the node
 
-    def _fitness_checked(self, fitness: Fitness) -> None:
+    def _on_fitness_checked(self, fitness: Fitness) -> None:
         """When this member stalls, time out its waiting requests at once, so that clients can try another member."""
         was_stalled = self._is_stalled
         self._is_stalled = fitness.condition is Condition.STALLED
         if self._is_stalled and not was_stalled and self.published.is_set():
-            self._batcher.expire(now=math.inf)
+            self._batcher.own.expire(now=math.inf)
             self.reads.expire(now=math.inf)
 
-    def _changed(self, status: Status) -> None:
+    def _on_status_changed(self, status: Status) -> None:
         self.raft_term = status.term
         self.headers.set_term(status.term)
-        if status.role is not self._role:
-            self._role_changed(status)
+        self._leadership.note_role(status)
         self.leases.role_changed(status.role is Role.LEADER, status.term)
         if status.leader_id != self.leader_id:
-            self._leader_changed(status)
-
-    def _role_changed(self, status: Status) -> None:
-        if status.role is Role.LEADER:
-            log.info("became leader", term=status.term)
-        elif self._role is Role.LEADER:
-            log.info("lost leadership", term=status.term)
-        elif status.role is Role.CANDIDATE:
-            log.info("campaigning", term=status.term)
-        self._role = status.role
-
-    def _leader_changed(self, status: Status) -> None:
-        former_leader = self.leader_id
-        self.leader_id = status.leader_id
-        if status.leader_id == NO_NODE:
-            log.info("lost leader", leader=self.peers.name_of(former_leader), term=status.term)
-        else:
-            self.leader_changes += 1
-            self._leader_since = self.now()
-            if status.leader_id != self.member_id:
-                log.info("found leader", leader=self.peers.name_of(status.leader_id), term=status.term)
-        self.versions.leader_changed()
-
-    def _timeout_error(self, since: float) -> KvError:
-        """Return the etcd error for the most likely cause of a request's timeout. `since` is its arrival time."""
-        election_seconds = 2 * self.config.election_timeout / 1000
-        arrived_during_election = self._leader_since - election_seconds < since < self._leader_since
-        if arrived_during_election:
-            return TIMEOUT_LEADER_FAIL
-        connected = self.transport.connected()
-        if self.leads:
-            lacks_quorum = len(connected) + 1 <= len(self.peers.table()) // 2
-            return TIMEOUT_CONNECTION_LOST if lacks_quorum else TIMEOUT
-        if self.leader_id != NO_NODE and self.leader_id not in connected:
-            return TIMEOUT_CONNECTION_LOST
-        return TIMEOUT
+            former_leader = self.leader_id
+            self.leader_id = status.leader_id
+            self._leadership.note_leader_change(former_leader, status)
+            self.versions.leader_changed()

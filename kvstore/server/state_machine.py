@@ -6,7 +6,8 @@ the log up to the index that is now durable. The order matters: if the log were 
 was only in memory. The node keeps some older entries for members that are slightly behind; a member that is further
 behind gets a snapshot (data/snapshots.py).
 
-The housekeeper also deletes the rows of pruned history in the background.
+The housekeeper also deletes the rows of pruned history in the background. etcd's metrics call that a compaction
+too, but it has nothing to do with the log.
 """
 
 import asyncio
@@ -49,8 +50,8 @@ class Housekeeper:
         self, store: MvccStore, compactor: Compactor, entries_max: int, bytes_max: int = APPLIED_BYTES_MAX
     ) -> None:
         self._store = store
-        self._compactor = compactor
-        self._sweeper = LeaseSweeper(store)
+        self._history_deleter = compactor
+        self._lease_sweeper = LeaseSweeper(store)
         self._entries_max = entries_max
         self._bytes_max = bytes_max
         self._bytes_due = bytes_max  # the limit for the next flush, which `stagger` changes once
@@ -58,9 +59,9 @@ class Housekeeper:
         self._bytes = 0
         self._seconds = 0.0  # the CPU time that applying those entries took
         self._flush_due = asyncio.Event()
-        self.compacted_at = 0.0  # the Unix time when the last compaction ended, or 0; for /metrics
+        self.compacted_at = 0.0  # the Unix time when pruned history was last deleted, or 0; for /metrics
         self._deletion_due = asyncio.Event()  # set while unreachable rows wait for the background deletion
-        self.visible()
+        self.wake_deletion_if_pending()
 
     def stagger(self, member_id: int, members: list[int]) -> None:
         """Schedule one early flush, at a different point on each member.
@@ -74,12 +75,12 @@ class Housekeeper:
         if rank:
             self._bytes_due = BUFFER_BYTES * rank // len(members)
 
-    def visible(self) -> None:
+    def wake_deletion_if_pending(self) -> None:
         """Wake the background deletion if an applied batch has left unreachable rows."""
-        if self._compactor.pending or self._sweeper.pending:
+        if self._history_deleter.pending or self._lease_sweeper.pending:
             self._deletion_due.set()
 
-    def applied(self, entries: list[Entry], seconds: float) -> None:
+    def note_applied(self, entries: list[Entry], seconds: float) -> None:
         """Count applied entries, which took `seconds` of CPU time, and schedule a flush if a limit is reached."""
         self._entries += len(entries)
         self._bytes += sum([len(entry.data) for entry in entries])
@@ -90,17 +91,18 @@ class Housekeeper:
         elif self._entries >= self._entries_max or self._seconds >= APPLIED_SECONDS_MAX:
             self._flush_due.set()
 
-    def installed(self) -> None:
+    def note_installed(self) -> None:
         """Reset the counts, because a snapshot that is already durable has replaced the state."""
         self._reset_counts()
-        self.visible()
+        self.wake_deletion_if_pending()
 
     def _reset_counts(self) -> None:
-        self._entries = self._bytes = 0
+        self._entries = 0
+        self._bytes = 0
         self._seconds = 0.0
 
-    async def run(self, compact_log: Callable[[Index], Awaitable[None]]) -> None:
-        """Flush and compact until the node stops. An error of the flush ends the process."""
+    async def run_flushes(self, compact_log: Callable[[Index], Awaitable[None]]) -> None:
+        """Flush the store and compact the log until the node stops. An error of the flush ends the process."""
         while True:
             await self._flush_due.wait()
             self._flush_due.clear()
@@ -109,19 +111,19 @@ class Housekeeper:
             await compact_log(index)
             log.info("flushed the state and compacted the log", index=index)
 
-    async def run_compaction(self) -> None:
+    async def run_deletions(self) -> None:
         """Delete the rows of revoked leases and of pruned history, until the node stops."""
         while True:
             await self._deletion_due.wait()
             self._deletion_due.clear()
-            if self._sweeper.pending:
-                await self._sweeper.run()
-            if self._compactor.pending:
+            if self._lease_sweeper.pending:
+                await self._lease_sweeper.run()
+            if self._history_deleter.pending:
                 with COMPACTIONS.time():
-                    await self._compactor.run()
+                    await self._history_deleter.run()
                 self.compacted_at = time.time()
-            # Run again if work is left, since the sweeper and the compactor may have been waiting for each other.
-            self.visible()
+            # Run again if work is left, since the two may have been waiting for each other.
+            self.wake_deletion_if_pending()
 
 
 @final
@@ -159,7 +161,7 @@ class Machine(StateMachine):
             raise
         APPLIES.observe(self._now() - began)
         cpu_seconds = (self._cpu_clock() - cpu_before) / 1e9
-        self._housekeeper.applied(entries, cpu_seconds)
+        self._housekeeper.note_applied(entries, cpu_seconds)
         self._snapshots.discard_outdated_partial(self._applier.applied_index)
 
     async def take_snapshot(self) -> SnapshotReader:
@@ -170,7 +172,7 @@ class Machine(StateMachine):
 
     async def install_snapshot(self, snapshot: ReceivedSnapshot) -> None:
         await self._snapshots.install(snapshot)
-        self._housekeeper.installed()
+        self._housekeeper.note_installed()
 
 
 def read_configuration(data: bytes) -> tuple[bool, bytes]:

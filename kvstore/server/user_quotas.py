@@ -1,23 +1,23 @@
 """Applies the quotas of users on this member: it tells the RPC server their rates, and counts watches and streams.
 
-For callers without a user, the default quota applies to each connection separately. IP addresses would not tell such
-clients apart, since many share one behind a proxy or on one machine.
+A quota applies to a *client*: a user, or a single connection if the caller has no user. IP addresses would not tell
+such callers apart, since many share one behind a proxy. A `Sender` is the call or stream from which the client is read.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Final, NamedTuple, final
+from typing import Final, final
 
 import structlog
 
-from kvstore.common.slots import Slots
 from kvstore.errors import KvError, quota_exceeded
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.quota_pb2 import UserQuota
 from kvstore.rpc.server.gate import Rules
 from kvstore.rpc.server.rate_limits import Limit, RateLimiter, Sender
 from kvstore.server.auth import Auth
+from kvstore.server.open_streams import Client, OpenWatches, StreamSlots
 from kvstore.state.quota_commands import EVERYONE
 
 log = structlog.get_logger(__name__)
@@ -46,25 +46,12 @@ UNCOUNTED_STREAMS: Final = frozenset(
         "/grpc.health.v1.Health/Watch",
     )
 )
-# Maximum number of open streams per method, as (per client, total). These limits apply even without a quota.
-SLOTS: Final = (1_000, 2_000)
-SLOTS_BY_METHOD: Final = {
-    "/kvstore.v1.History/Diff": (16, 32),  # each may take 5 MB of memory
-    # Work streams have no limit here, because callers without a login could exhaust it and lock workers out. The
-    # applier limits the number of workers instead.
-    "/kvstore.v1.Tasks/Work": None,
-}
-
-
-class Owner(NamedTuple):
-    """The client whose quota a watch or a stream counts against."""
-
-    user: str
-    connection: str  # the connection's address if there is no user, and otherwise ""
 
 
 @final
 class UserQuotas:
+    """Decides whether a client may make another call, or open another watch or stream."""
+
     def __init__(self, store: MvccStore, auth: Auth, leases: Callable[[], int], now: Callable[[], float]) -> None:
         """`leases` returns the number of leases, and `now` monotonic seconds."""
         self._table = store.quotas
@@ -73,11 +60,9 @@ class UserQuotas:
         self._now = now
         self._log_at = 0.0
         self.rate_limited: Counter[str] = Counter()  # refused calls by user; "" for callers without one
-        # A watch stream is represented by its live collection of watches, and identified by `id()` of that collection.
-        self._watches: dict[Owner, dict[int, Sized]] = {}
-        self._owners: dict[int, Owner] = {}  # by the same id
-        self._streams: Counter[Owner] = Counter()  # the number of other open streams
-        self._slots: dict[str, Slots] = {}  # by method
+        self._watches = OpenWatches()
+        self._streams: Counter[Client] = Counter()  # the number of other open streams
+        self._slots = StreamSlots()
 
     def guard(self, rules: Rules) -> None:
         """Enforce stream limits on an RPC server, and attach a rate limiter while any user has a rate limit."""
@@ -98,18 +83,20 @@ class UserQuotas:
             return users[user]
         return None if self._auth.table.is_root(user) else users.get(EVERYONE)
 
-    # The policy of the rate limiter
+    # Called by the RateLimiter
 
     def of_calls(self, method: str, sender: Sender) -> Limit | None:
-        return None if method in UNLIMITED_METHODS else self._rate(sender)
+        """Return the limit on the rate of the client's calls, if it has one."""
+        return None if method in UNLIMITED_METHODS else self._request_limit(sender)
 
     def of_messages(self, sender: Sender) -> Limit | None:
-        limit = self._rate(sender)
+        """Return the limit on the rate of the messages in the client's streams, if it has one."""
+        limit = self._request_limit(sender)
         if limit is None:
             return None
         return Limit(limit.client, limit.per_second + MESSAGES_PER_SECOND + RENEWALS_PER_SECOND * self._count_leases())
 
-    def _rate(self, sender: Sender) -> Limit | None:
+    def _request_limit(self, sender: Sender) -> Limit | None:
         user = _user_of(self._auth, sender)
         quota = self.quota_of(user)
         if quota is None or not quota.max_requests_per_second:
@@ -117,6 +104,7 @@ class UserQuotas:
         return Limit(_client_name(user, sender), quota.max_requests_per_second)
 
     def refused(self, sender: Sender) -> None:
+        """Count and log a call that has exceeded its rate."""
         user = _user_of(self._auth, sender)
         self.rate_limited[user] += 1
         if self._now() >= self._log_at:
@@ -126,63 +114,48 @@ class UserQuotas:
     # Watches and streams
 
     def _open_stream(self, method: str, sender: Sender) -> AbstractContextManager[None]:
-        return nullcontext() if method in UNCOUNTED_STREAMS else self._counted(method, sender)
+        return nullcontext() if method in UNCOUNTED_STREAMS else self._count_stream(method, sender)
 
     @contextmanager
-    def _counted(self, method: str, sender: Sender) -> Iterator[None]:
+    def _count_stream(self, method: str, sender: Sender) -> Iterator[None]:
         user = _user_of(self._auth, sender)
-        owner = _owner_of(user, sender)
-        self._check_room(owner, sender)
-        with self._slot(method, _client_name(user, sender)):
-            self._streams[owner] += 1
+        client = Client.of(user, sender)
+        self._check_room(client, sender)
+        with self._slots.take(method, _client_name(user, sender)):
+            self._streams[client] += 1
             try:
                 yield
             finally:
-                self._streams[owner] -= 1
-                if not self._streams[owner]:
-                    del self._streams[owner]
+                self._streams[client] -= 1
+                if not self._streams[client]:
+                    del self._streams[client]
 
-    def _slot(self, method: str, client: str) -> AbstractContextManager[object]:
-        """Return a context that occupies one of the method's stream slots, if their number is limited."""
-        limits = SLOTS_BY_METHOD.get(method, SLOTS)
-        if limits is None:
-            return nullcontext()
-        if method not in self._slots:
-            self._slots[method] = Slots(*limits)
-        return self._slots[method].take(client)
-
-    def _check_room(self, owner: Owner, sender: Sender) -> None:
-        """Raise KvError if the owner may not open another watch or stream. A `max_watches` of 0 means no limit."""
+    def _check_room(self, client: Client, sender: Sender) -> None:
+        """Raise KvError if the client may not open another watch or stream. A `max_watches` of 0 means no limit."""
         if not self._table.users:
             return
-        quota = self.quota_of(owner.user)
+        quota = self.quota_of(client.user)
         if quota is None or quota.max_watches <= 0:
             return
-        if self._open_count(owner) >= quota.max_watches:
+        if self._open_count(client) >= quota.max_watches:
             raise quota_exceeded(
-                f"{_client_name(owner.user, sender)} may have {quota.max_watches} open watches and streams"
+                f"{_client_name(client.user, sender)} may have {quota.max_watches} open watches and streams"
             )
 
-    def _open_count(self, owner: Owner) -> int:
-        watch_streams = self._watches.get(owner, {}).values()
-        return self._streams[owner] + sum(map(len, watch_streams))
+    def _open_count(self, client: Client) -> int:
+        return self._streams[client] + self._watches.count(client)
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
         """Check the watch quota before a stream adds a watch, and start counting its `watches`. Raises KvError."""
-        owner = self._owners.get(id(watches))
-        if owner is None or owner.user != user:  # the user changes when authentication is switched on or off
-            owner = _owner_of(user, sender)
-            self.forget_watches(watches)
-            self._owners[id(watches)] = owner
-            self._watches.setdefault(owner, {})[id(watches)] = watches
-        self._check_room(owner, sender)
+        client = self._watches.client_of(watches)
+        if client is None or client.user != user:  # the user changes when authentication is switched on or off
+            client = Client.of(user, sender)
+            self._watches.register(client, watches)
+        self._check_room(client, sender)
 
     def forget_watches(self, watches: Sized) -> None:
-        owner = self._owners.pop(id(watches), None)
-        if owner is not None:
-            del self._watches[owner][id(watches)]
-            if not self._watches[owner]:
-                del self._watches[owner]
+        """Stop counting the watches of a stream that has closed."""
+        self._watches.unregister(watches)
 
     # Usage
 
@@ -192,12 +165,12 @@ class UserQuotas:
         for name, report in reports.items():
             report.CopyFrom(self._table.users[name])
 
-        for owner in {*self._watches, *self._streams}:
-            quota = self.quota_of(owner.user)
+        for client in {*self._watches.clients(), *self._streams}:
+            quota = self.quota_of(client.user)
             if quota is not None:
                 report = reports[quota.user]
-                # The default quota applies to many owners separately, so report the one that is closest to the limit.
-                report.watches = max(report.watches, self._open_count(owner))
+                # The default quota applies to many clients separately, so report the one that is closest to the limit.
+                report.watches = max(report.watches, self._open_count(client))
 
         for user, count in self.rate_limited.items():
             quota = self.quota_of(user)
@@ -217,10 +190,6 @@ def _user_of(auth: Auth, sender: Sender) -> str:
         return auth.identify(sender).user
     except KvError:
         return ""
-
-
-def _owner_of(user: str, sender: Sender) -> Owner:
-    return Owner(user, connection="" if user else sender.peer)
 
 
 def _client_name(user: str, sender: Sender) -> str:

@@ -80,6 +80,6 @@ async def test_defragmenting_waits_until_pruned_history_is_deleted(tmp_path: Pat
         assert server.defragmenter.running
         assert not server.store.engine.merge_mode._must_clean_blobs, "RocksDB must not begin to merge yet"
         server.compactor.running = False
-        server.housekeeper.visible()
+        server.housekeeper.wake_deletion_if_pending()
         await defragmenting
         assert server.compactor.done_revision == server.store.first_revision

@@ -30,7 +30,7 @@ SLOW_SECONDS: Final = 0.5  # a round that takes longer is counted as slow; etcd 
 WAITING_MAX: Final = 20_000  # maximum number of waiting callers; a batch of reads counts as one
 
 Done = Callable[[KvError | None], None]
-Callers = deque[tuple[float, Done]]  # each with the time of its arrival, oldest first
+Caller = tuple[float, Done]  # (the time of its arrival, its callback); a plain tuple is cheapest for every read
 
 
 class IndexReader(Protocol):
@@ -56,62 +56,70 @@ class ReadBarrier:
         self._spawn = spawn
         self._timeout = timeout  # in seconds; the same for all callers, so the oldest times out first
         self._timeout_error = timeout_error
-        self._rounds: dict[int, Callers] = {}  # the callers of each round in flight, by its number
+        self._linger = BatchLinger(get_running_loop().call_later, self._maybe_begin_round)
+
+        # The callers that wait for the next round, oldest first. One caller may stand for several reads.
+        self._next_callers: deque[Caller] = deque()
+        self._next_read_count = 0
+        self._rounds: dict[int, deque[Caller]] = {}  # the callers of each round in flight, by its number
         self._last_round = 0  # the number of the newest round
-        self._waiting: Callers = deque()  # the callers that wait for the next round
-        self._callers = 0  # how many callers wait, for any round
+        self._caller_count = 0  # of all rounds, including the next
         self._complete_until = float("-inf")  # the store has every write that was acknowledged before this time
-        self._waiting_reads = 0  # how many reads wait for the next round
-        self._linger = BatchLinger(get_running_loop().call_later, self._begin_round)
-        self._may_begin = False  # false before `start`, and while a round's task is spawned but not yet running
-        self._stopped = False
+
+        self._is_started = False
+        self._is_stopped = False
+        self._is_round_spawned = False  # the next round's task exists, but is not running yet
         self.failed = 0  # callers that timed out
         self.slow = 0  # rounds that took longer than SLOW_SECONDS
 
     def start(self) -> None:
         """Begin to serve reads. The node must be running."""
-        self._may_begin = True
-        self._begin_round()
+        self._is_started = True
+        self._maybe_begin_round()
 
     def add(self, done: Done, now: float, reads: int = 1) -> None:
         """Call `done` exactly once: with None when these reads may be served, or with an error."""
-        if self._stopped:
+        if self._is_stopped:
             done(STOPPED)
-        elif self._callers >= WAITING_MAX:
+        elif self._caller_count >= WAITING_MAX:
             done(TOO_MANY_REQUESTS)
         else:
-            self._waiting.append((now, done))
-            self._callers += 1
-            self._waiting_reads += reads
-            self._begin_round()
+            self._next_callers.append((now, done))
+            self._caller_count += 1
+            self._next_read_count += reads
+            self._maybe_begin_round()
 
     def staleness(self, now: float) -> float:
         """Return an upper bound, in seconds, on how stale the local state is."""
         return now - self._complete_until
 
-    def _begin_round(self) -> None:
+    def _maybe_begin_round(self) -> None:
         """Start a round for the waiting callers, unless too many rounds are in flight or the batch is lingering."""
-        if not self._waiting or self._linger.should_wait(self._waiting_reads) or not self._may_begin:
+        if not self._next_callers or self._linger.should_wait(self._next_read_count):
+            return
+        if not self._is_started or self._is_round_spawned:
             return
         if len(self._rounds) < in_flight_max(self._node.round_trip):
-            self._may_begin = False
-            self._spawn(self._round())
+            self._is_round_spawned = True
+            self._spawn(self._run_round())
 
-    async def _round(self) -> None:
+    async def _run_round(self) -> None:
         """Run one round for all callers that are waiting when this task starts."""
-        self._may_begin = True
-        if not self._waiting:  # the callers have timed out, or the barrier has stopped
+        self._is_round_spawned = False
+        if not self._next_callers:  # the callers have timed out, or the barrier has stopped
             return
 
+        # Take the waiting callers. Those that arrive from now on need another round.
         self._last_round += 1
         number = self._last_round
-        reads = self._waiting_reads
-        last_arrival, _done = self._waiting[-1]
-        self._rounds[number] = self._waiting
-        self._waiting = deque()
-        self._waiting_reads = 0
+        reads = self._next_read_count
+        last_arrival, _done = self._next_callers[-1]
+        self._rounds[number] = self._next_callers
+        self._next_callers = deque()
+        self._next_read_count = 0
 
-        began = get_running_loop().time()
+        loop = get_running_loop()
+        began = loop.time()
         try:
             await fail_async("readBeforeRound")
             index = await self._node.read_index()
@@ -122,32 +130,36 @@ class ReadBarrier:
             return
 
         self._complete_until = max(self._complete_until, last_arrival)  # rounds may complete out of order
-        if get_running_loop().time() - began >= SLOW_SECONDS:
+        if loop.time() - began >= SLOW_SECONDS:
             self.slow += 1
+        self._complete_round(number, reads)
+
+    def _complete_round(self, number: int, reads: int) -> None:
+        """Let the callers of a confirmed round read, and go on to the next round."""
         confirmed = self._rounds.pop(number)
-        self._callers -= len(confirmed)
+        self._caller_count -= len(confirmed)
         for _, done in confirmed:
             done(None)
 
         is_pipelining = in_flight_max(self._node.round_trip) > 1
-        self._linger.answered(reads, self._waiting_reads, is_pipelining)
-        self._begin_round()
+        self._linger.answered(reads, self._next_read_count, is_pipelining)
+        self._maybe_begin_round()
 
     def expire(self, now: float) -> None:
         """Fail the callers that have waited for the whole timeout."""
-        for waiting in (*self._rounds.values(), self._waiting):
+        for waiting in (*self._rounds.values(), self._next_callers):
             while waiting:
                 since, done = waiting[0]
                 if now - since < self._timeout:
                     break
                 waiting.popleft()
-                self._callers -= 1
+                self._caller_count -= 1
                 self.failed += 1
                 done(self._timeout_error(since))
 
     def stop(self) -> None:
-        self._stopped = True
-        for waiting in (*self._rounds.values(), self._waiting):
+        self._is_stopped = True
+        for waiting in (*self._rounds.values(), self._next_callers):
             while waiting:
                 _, done = waiting.popleft()
                 done(STOPPED)

@@ -12,7 +12,7 @@ from kvstore.common.transactions import AnyTxn, all_ops, has_signals, signals_in
 from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request
-from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TaskCompleteRequest, TaskSchedule
+from kvstore.pb.tasks_pb2 import CANCELLED, Delivery, Task, TaskCommand, TaskCompleteRequest, TaskSchedule
 from kvstore.state.checks import single_key
 from kvstore.state.draining import is_progress
 from kvstore.state.operations import txn_in
@@ -48,36 +48,30 @@ class Demand:
 
 
 def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Demand:
-    """Return what a request adds. A repeated submission or completion adds nothing."""
-    command = request.task
+    """Return what a request adds. A repeated submission or completion adds nothing, since not even its txn runs."""
+    command = request.task  # empty for a plain write of keys
     txn = txn_in(request)
     identity = Identity(request.user, request.auth_revision)
     demand = Demand(messages=_message_sizes(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
 
-    # This command dispatches messages to a consumer group. The dispatcher has already checked that there is room.
     if command.HasField("feed"):
+        # This command dispatches messages to a consumer group. The dispatcher has already checked that there is room.
         demand.other_bytes = command.feed.ByteSize() + TASK_BYTES * len(command.feed.changes)
     elif command.HasField("complete"):
-        is_attempt_running = _add_completion(demand, store, lifecycle, command.complete)
-        if not is_attempt_running:
-            return Demand()
+        attempt = current_attempt(lifecycle, command.complete.id, command.complete.token)
+        if attempt is None:
+            return Demand()  # a repeated completion
+        _add_completion(demand, store, attempt, command.complete)
     elif command.HasField("fail") or command.HasField("add_dead_letter"):
         _add_failure(demand, lifecycle, command)
     elif command.HasField("retry"):
-        _add_journal_entry(demand, store, identity, command.retry.id, size=0)
-    else:  # a submission, a schedule, or a write of keys, for which `command` is empty
-        _add_tasks(demand, store, command.submit.tasks)
+        _add_journal_entry(demand, store, identity, command.retry.id, payload_bytes=0)  # a retry carries no data
+    else:
+        _add_new_work(demand, store, command, txn)
         has_only_duplicates = command.submit.tasks and not demand.queues
-        is_repeated_submission = has_only_duplicates and not command.submit.skip_duplicates
-        if is_repeated_submission:
-            # A repeated submission does not run its txn either, so it adds nothing.
-            return Demand()
-        if command.HasField("set_schedule"):
-            schedule = command.set_schedule.schedule
-            demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
-        if demand.queues or demand.messages:
-            demand.is_new_work = not _acknowledges_messages(store, txn)
+        if has_only_duplicates and not command.submit.skip_duplicates:
+            return Demand()  # a repeated submission
 
     for signal in signals_in(all_ops(txn)):
         _add_journal_entry(demand, store, identity, signal.id, signal.ByteSize())
@@ -119,15 +113,29 @@ def _message_sizes(txn: AnyTxn | None) -> Counter[bytes]:
     """Return the size of the largest write to each topic key in the txn."""
     messages: Counter[bytes] = Counter()
     for op in all_ops(txn):
-        key = op.request_put.key or single_key(op)  # `request_put` is empty for any other operation
+        key = op.request_put.key
+        if not key:
+            key = single_key(op)  # that of an increment or of an operation on a TTL, and otherwise empty
         if key.startswith(TOPIC_KEYS) and op_cost(op):
             messages[key] = max(op_cost(op), messages[key])
     return messages
 
 
-def _acknowledges_messages(store: MvccStore, txn: AnyTxn | None) -> bool:
+def _add_new_work(demand: Demand, store: MvccStore, command: TaskCommand, txn: AnyTxn | None) -> None:
+    """Add submitted tasks or a schedule. Like messages, they are new work unless the txn acknowledges messages."""
+    if command.HasField("set_schedule"):
+        schedule = command.set_schedule.schedule
+        demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
+    else:
+        _add_tasks(demand, store, command.submit.tasks)
+
+    if demand.queues or demand.messages:
+        demand.is_new_work = txn is None or not _acknowledges_messages(store, txn)
+
+
+def _acknowledges_messages(store: MvccStore, txn: AnyTxn) -> bool:
     """Whether the txn acknowledges messages of an ordered subscription: its first write stores the new offset."""
-    if txn is None or not txn.success:
+    if not txn.success:
         return False
     return is_progress(store.quotas, store.feature_level, txn.success[0].request_put)
 
@@ -149,12 +157,8 @@ def _is_cancelled(rows: TaskRows, id_: str) -> bool:
     return outcome is not None and outcome.state == CANCELLED
 
 
-def _add_completion(demand: Demand, store: MvccStore, lifecycle: Lifecycle, completion: TaskCompleteRequest) -> bool:
-    """Add a result or a step, and its follow-up tasks. Returns False if the attempt is over."""
-    attempt = current_attempt(lifecycle, completion.id, completion.token)
-    if attempt is None:
-        return False
-
+def _add_completion(demand: Demand, store: MvccStore, attempt: Delivery, completion: TaskCompleteRequest) -> None:
+    """Add a task's result or a workflow's step, and the follow-up tasks."""
     # A consumer's completion does not count as a report. If it is refused, the consumer can still acknowledge the
     # message without its writes.
     demand.is_report = not is_subscription(attempt.queue)
@@ -165,7 +169,6 @@ def _add_completion(demand: Demand, store: MvccStore, lifecycle: Lifecycle, comp
     if completion.checkpoint.HasField("entry"):
         demand.queues[attempt.queue] += ENTRY_BYTES + completion.checkpoint.entry.ByteSize()
     _add_tasks(demand, store, completion.tasks)
-    return True
 
 
 def _add_failure(demand: Demand, lifecycle: Lifecycle, command: TaskCommand) -> None:
@@ -177,16 +180,17 @@ def _add_failure(demand: Demand, lifecycle: Lifecycle, command: TaskCommand) -> 
 
     failure = command.fail
     attempt = current_attempt(lifecycle, failure.id, failure.token)
+    # A task that its worker only gives back ("releases") has not failed. It stores a reason only if it is delayed.
     stores_error = not failure.is_released or failure.HasField("delay_ms")
     if attempt is not None and stores_error:
         demand.queues[attempt.queue] += len(failure.error.encode())
 
 
-def _add_journal_entry(demand: Demand, store: MvccStore, identity: Identity, id_: str, size: int) -> None:
+def _add_journal_entry(demand: Demand, store: MvccStore, identity: Identity, id_: str, payload_bytes: int) -> None:
     """Add an entry to the journal of a task, if the task is a workflow run."""
     with suppress(KvError):  # apply reports why the id is unusable
         id_ = id_to_read(store, identity, id_)
     rows = TaskRows(store)
     queue = queue_of(rows, id_)
     if queue is not None and read_head(rows, id_) is not None:
-        demand.queues[queue] += ENTRY_BYTES + size
+        demand.queues[queue] += ENTRY_BYTES + payload_bytes

@@ -6,7 +6,7 @@ disks fill up. History that a subscription has not read is kept beyond the polic
 (server/space/subscription_holds.py).
 
 The API calls the policy a *budget*. A *horizon* gives each key range the revision at which its history begins.
-`a.raised(b)` has the later of the two revisions for each key.
+`store.horizon` is the current one, and `store.pruned` also includes what the limits of topics have pruned.
 """
 
 import shutil
@@ -17,16 +17,16 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.hot_counters import SPARED_PARTS, counter_horizon
-from kvstore.mvcc.history.retention import daily_bytes, due_horizon, due_revision, floor_of, held_bytes, history_bytes
-from kvstore.mvcc.history.size import HistorySize
-from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.mvcc.history.retention import daily_bytes, floor_of, history_bytes
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.replica import Replica
+from kvstore.server.space.dropped_messages import prune_dropped_messages
+from kvstore.server.space.policy_horizon import HorizonFinder, time_for_age_limits
 from kvstore.server.space.quota import DEFAULT_BYTES
-from kvstore.server.space.subscription_holds import SubscriptionRetention
+from kvstore.server.space.subscription_catch_up import SubscriptionCatchUp
+from kvstore.server.space.subscription_holds import HeldBytes, SubscriptionHolds
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -43,19 +43,21 @@ _NO_PRUNING: Final = Horizon()
 
 @final
 class HistoryPruner:
+    """Sets, reports and enforces the policy. The properties are named after the fields of the API."""
+
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
         self._features = features
-        self.subscriptions = SubscriptionRetention(replica)
-        # The history that is kept beyond the policy for subscriptions, for all keys and for single prefixes. Only the
-        # leader knows these sizes.
-        self._held_for_all_keys = self._held_for_prefixes = 0
-        # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
-        self._measured_size: HistorySize | None = None
+        self._finder = HorizonFinder(replica.store)
+        self.subscriptions = SubscriptionCatchUp(replica)  # for services that find a subscription's offset pruned
+        self.holds = SubscriptionHolds(replica)
+        self._held = HeldBytes()  # the history that is kept only for subscriptions; only the leader knows it
         self._logged_subscription: str | None = None  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
         if compacted := replica.store.versions_missing_until:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
+
+    # The policy and its usage
 
     @property
     def budget(self) -> HistoryBudget:
@@ -68,15 +70,15 @@ class HistoryPruner:
     def bytes(self) -> int:
         """The size of the retained history before the compact revision."""
         written_bytes = history_bytes(self._replica.store)
-        if self._measured_size is None:
+        if self._finder.measured_size is None:
             return written_bytes
         # The written bytes overstate the size once single prefixes have been pruned further than the rest.
-        return min(written_bytes, self._measured_size.bytes + self._held_for_all_keys)
+        return min(written_bytes, self._finder.measured_size.bytes + self._held.for_all_keys)
 
     @property
     def held_bytes(self) -> int:
-        """How much of the limit `unread_bytes` is in use. That limit applies to each of the two sizes separately."""
-        return max(self._held_for_all_keys, self._held_for_prefixes)
+        """How much of the limit `unread_bytes` is in use."""
+        return self._held.against_limit
 
     @property
     def unread_bytes(self) -> int:
@@ -104,10 +106,12 @@ class HistoryPruner:
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 
+    # Pruning
+
     async def measure_as_follower(self) -> None:
         """Keep the sizes current on a member that is not the leader."""
-        self._held_for_all_keys = self._held_for_prefixes = 0
-        await self._update_measured_size(self._replica.store.pruned)
+        self._held = HeldBytes()
+        await self._finder.measure(self._replica.store.pruned)
 
     async def prune(self, policy: HistoryBudget) -> None:
         """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError."""
@@ -117,40 +121,26 @@ class HistoryPruner:
 
         # First prune the messages that the limits of topics have dropped. Otherwise they would count against the
         # history's size limit, and other changes would be pruned in their place.
-        await self._prune_dropped_messages()
+        await prune_dropped_messages(self._replica)
 
         bytes_before = self.bytes
         policy_horizon = await self._find_policy_horizon(policy)
         if not _prunes_more(policy_horizon, store.horizon):
-            self._held_for_all_keys = self._held_for_prefixes = 0
+            self._held = HeldBytes()
             self._logged_subscription = None
             return
 
         await self._features.require(RETENTION)
         floor = floor_of(store, policy_horizon, self.unread_bytes)  # subscriptions cannot hold history before this
-        allowed = await self.subscriptions.prepare(policy_horizon, floor, self.unread_bytes)
+        allowed = await self.holds.limit_pruning(policy_horizon, floor, self.unread_bytes)
         if _prunes_more(allowed, store.horizon):
             await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
             log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=bytes_before)
-        self._record_held_history(policy_horizon)
+        self._held = self.holds.measure_held(policy_horizon)
+        self._log_slowest_subscription()
 
-    async def _prune_dropped_messages(self) -> None:
-        revisions_by_topic = await self.subscriptions.prunable_topics()
-        if revisions_by_topic:
-            keep_other_keys = {b"": 0}
-            horizon = Horizon.of_prefixes(keep_other_keys | revisions_by_topic)
-            command = HistoryCommand(prune_dropped=horizon.encode())
-            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
-
-    def _record_held_history(self, policy_horizon: Horizon) -> None:
-        """Record how much history before `policy_horizon` has been kept for subscriptions."""
-        prefix_holds = self.subscriptions.prefix_holds
-        slowest = self.subscriptions.slowest
-        # The history that is held for single prefixes is counted in `_held_for_prefixes`. Leave it out of
-        # `_held_for_all_keys`, so that it is not counted twice.
-        sparing_prefixes = prefix_holds.lowered(policy_horizon, policy_horizon)
-        self._held_for_all_keys = held_bytes(self._replica.store, sparing_prefixes)
-        self._held_for_prefixes = prefix_holds.granted_bytes
+    def _log_slowest_subscription(self) -> None:
+        slowest = self.holds.slowest
         if slowest and slowest != self._logged_subscription:
             log.info(
                 "keeping history beyond the retention policy for a subscription",
@@ -160,68 +150,14 @@ class HistoryPruner:
             )
         self._logged_subscription = slowest
 
-    def time_for_age_limits(self) -> int:
-        """Return the time against which age limits are checked.
+    async def _find_policy_horizon(self, policy: HistoryBudget) -> Horizon:
+        """Return how far the policy wants to prune. Pruning is irreversible, so give up if it changes meanwhile."""
+        policy_at_start = HistoryBudget()
+        policy_at_start.CopyFrom(policy)
+        horizon = await self._finder.find(policy_at_start, time_for_age_limits(self._replica))
+        return horizon if self.budget == policy_at_start else _NO_PRUNING
 
-        Pruning cannot be undone, so this is the earlier of the cluster time and the agreed time (members/clocks.py).
-        """
-        return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
-
-    async def _find_policy_horizon(self, current_policy: HistoryBudget) -> Horizon:
-        """Measure the history, and return how far the policy wants to prune, ignoring subscriptions.
-
-        Some keys are pruned further than the rest: prefixes with their own age limit, and counters whose increments
-        fill the history. They are considered first, because the space that they free need not come from other keys.
-        """
-        store = self._replica.store
-        now = self.time_for_age_limits()
-        policy = HistoryBudget()
-        policy.CopyFrom(current_policy)
-
-        by_prefix_age = due_horizon(store, policy, now) if policy.prefixes else _NO_PRUNING
-        for_counters = counter_horizon(store, policy.bytes)
-        for_some_keys = by_prefix_age.raised(for_counters)
-        await self._update_measured_size(for_some_keys.raised(store.pruned))
-        if self.budget != policy:  # pruning is irreversible, so give up if the policy changed meanwhile
-            return _NO_PRUNING
-
-        revision = self._revision_for_all_keys(policy, now, prunes_counters=for_counters.highest() > 0)
-        return for_some_keys.raised(Horizon(revisions=(revision,)))
-
-    def _revision_for_all_keys(self, policy: HistoryBudget, now: int, *, prunes_counters: bool) -> int:
-        """Return the revision up to which the policy's limits on size and age prune every key."""
-        store = self._replica.store
-        if self._measured_size is None or not policy.bytes:
-            return due_revision(store, policy, now)
-
-        size_limit = policy.bytes
-        # Raise the size limit by a margin, so that the counters' increments do not cause the history of other keys to
-        # be pruned.
-        if prunes_counters:
-            size_limit += policy.bytes // SPARED_PARTS
-        # Both the written bytes and the measured size may be too high, so use the one that prunes less.
-        by_written_bytes = due_revision(store, HistoryBudget(bytes=policy.bytes), now)
-        by_size = min(self._measured_size.due_revision(size_limit), by_written_bytes)
-
-        without_size_limit = HistoryBudget()
-        without_size_limit.CopyFrom(policy)
-        without_size_limit.ClearField("bytes")
-        by_age = due_revision(store, without_size_limit, now)
-        return max(by_size, by_age)
-
-    async def _update_measured_size(self, horizon: Horizon) -> None:
-        """Measure the history that would remain after pruning to the revisions in `horizon`.
-
-        Nothing is measured if all keys are pruned to the same revision, or below LEVEL_TRANSACTIONS. At those levels,
-        pruning does not delete history records, so pruned changes still count towards the size.
-        """
-        store = self._replica.store
-        size = None
-        differs_by_key = len(horizon.keys) > 1
-        if differs_by_key and store.feature_level >= schema.LEVEL_TRANSACTIONS:
-            size = self._measured_size or HistorySize(store)
-            await size.measure(horizon)
-        self._measured_size = size
+    # A history without limits
 
     def full_seconds(self) -> int:
         """Estimate the seconds until the disk is full, at the last day's growth rate.
@@ -231,7 +167,7 @@ class HistoryPruner:
         has_limit = self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
         if has_limit or self._replica.store.versions_missing_until:
             return 0
-        bytes_per_day = daily_bytes(self._replica.store, self.time_for_age_limits())
+        bytes_per_day = daily_bytes(self._replica.store, time_for_age_limits(self._replica))
         if bytes_per_day <= 0:
             return 0
         return shutil.disk_usage(self._replica.config.data_dir).free * DAY_SECONDS // bytes_per_day
@@ -250,7 +186,7 @@ class HistoryPruner:
 
 
 def _prunes_more(horizon: Horizon, current: Horizon) -> bool:
-    return horizon.raised(current) != current
+    return horizon.raised(current) != current  # `raised` takes the later revision for each key
 
 
 def _prune_command(horizon: Horizon) -> HistoryCommand:

@@ -16,8 +16,9 @@ from kvstore.server.space import compaction, old_levels
 from kvstore.server.space.history_pruning import HistoryPruner
 from kvstore.server.space.meter import Meter
 from kvstore.server.space.quota import Quota
-from kvstore.server.space.retention import Deletions, Policies, QueueUsage, plan
+from kvstore.server.space.retention import Deletions, Policies, plan
 from kvstore.server.space.runner import Job
+from kvstore.server.space.task_cuts import QueueUsage
 from kvstore.server.space.task_pruning import TaskPruner
 from kvstore.server.space.topic_keys import TopicKeyReclaimer
 from kvstore.server.space.topic_limits import TopicLimiter
@@ -39,7 +40,7 @@ class SpaceJobs:
         self.meter = Meter(replica, quota)
         self._task_pruner = TaskPruner(replica)
         self._topic_keys = TopicKeyReclaimer(replica)
-        self._topic_limiter = TopicLimiter(replica, history)
+        self._topic_limiter = TopicLimiter(replica)
         self._compact_revision = replica.store.compact_revision
         self._compaction_due = asyncio.Event()
         self._reclaim_due = asyncio.Event()
@@ -111,10 +112,10 @@ class SpaceJobs:
         is_in_charge = leads or is_almost_full
         reclaims = quota.reclaims and is_in_charge
         return Policies(
-            store_bytes=quota_bytes if reclaims else 0,  # with 0, nothing is deleted for the store's quota
+            store_quota_bytes=quota_bytes if reclaims else 0,  # with 0, nothing is deleted for it
             history=self._history.budget,
             topics=self._store.history.topics,
-            finished_bytes=self._finished_limits() if leads else {},
+            max_finished_bytes=self._finished_limits() if leads else {},
         )
 
     def _finished_limits(self) -> dict[bytes, int]:
@@ -139,7 +140,7 @@ class SpaceJobs:
         """Prune finished tasks, and then topic keys. Returns whether that has freed space."""
         if self._store.feature_level < schema.LEVEL_DELIVERY:
             return False
-        if not self._quota.needs_reclaiming and not self._policies().finished_bytes:
+        if not self._quota.needs_reclaiming and not self._policies().max_finished_bytes:
             return False
 
         deletions = self._plan(await self.meter.queues())

@@ -1,13 +1,16 @@
-"""The meter: how much space the store, its queues and the backlogs of its quotas use.
+"""Measures how much space the store and its queues use, and the backlogs of the prefixes that have a quota.
 
-Apply counts keys and tasks exactly. The backlogs of topics and subscriptions are measured by the leader, which proposes
-their sizes, and apply compares the last proposed size with the limit (state/prefix_quotas.py). Nothing is charged in
-advance, so a topic whose consumers keep up is never refused, but a burst can exceed the limit until the next report.
+A *backlog* is the size of the work that is still open: unfinished tasks, or messages that are not acknowledged. That of
+a topic includes the ids that it keeps to detect duplicate messages.
+
+The leader measures the backlogs and proposes their sizes, and apply compares the last proposed size with the limit
+(state/prefix_quotas.py). Nothing is charged in advance, so a topic whose consumers keep up is never refused, but a
+burst can exceed the limit until the next report.
 """
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import MEMBER
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
@@ -17,7 +20,8 @@ from kvstore.pb.tasks_pb2 import TaskCommand, TasksIndex
 from kvstore.server.replica import Replica
 from kvstore.server.space.old_levels import UnindexedBacklogs
 from kvstore.server.space.quota import Quota
-from kvstore.server.space.retention import QueueUsage, Usage
+from kvstore.server.space.retention import Usage
+from kvstore.server.space.task_cuts import QueueUsage
 from kvstore.server.space.tenants import is_large, queue_quotas, tenant_of
 from kvstore.server.space.topic_backlogs import TopicBacklogs, id_bytes
 from kvstore.state.command import Op
@@ -29,16 +33,23 @@ from kvstore.state.topics.quotas import backlogs
 REPORT_SECONDS: Final = 1.0  # minimum time between proposals, unless a backlog has crossed its limit
 
 
+class _Measurement(NamedTuple):
+    prefix: bytes
+    backlog_bytes: int
+    finished_bytes: int = 0  # the size of the finished tasks, under a prefix of queues
+
+
 @final
 class Meter:
-    def __init__(self, replica: Replica, quota: Quota) -> None:
+    def __init__(self, replica: Replica, store_quota: Quota) -> None:
         self._replica = replica
         self._store = replica.store
-        self._quota = quota
+        self._store_quota = store_quota
         self._topics = TopicBacklogs(replica)
         self._unindexed = UnindexedBacklogs(replica)
         self._scanned_bytes: dict[bytes, int] = {}  # by prefix: what `scan` has found
         self._reported_at = -REPORT_SECONDS
+        # These wake the background jobs that call `report` and `scan` (jobs.py).
         self.report_due = asyncio.Event()
         self.scan_due = asyncio.Event()
 
@@ -60,8 +71,8 @@ class Meter:
         return Usage(
             live_bytes=store.live.keys + store.task_bytes,
             old_bytes=store.live.total - store.live.keys,
-            receipt_bytes=self._quota.receipt_bytes,
-            has_alarm=self._quota.has_full_store_alarm,
+            receipt_bytes=self._store_quota.receipt_bytes,
+            has_alarm=self._store_quota.has_full_store_alarm,
             queues=queues,
             finished_bytes={prefix: finished_sizes.under(prefix.removeprefix(QUEUE_KEYS)) for prefix in prefixes},
         )
@@ -77,7 +88,7 @@ class Meter:
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
-                large = is_large(self._replica, self._quota.limit_bytes, name)
+                large = is_large(self._replica, self._store_quota.limit_bytes, name)
                 queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, large))
             await budget.pause_if_spent()
         return queues
@@ -85,10 +96,9 @@ class Meter:
     # For the quotas of prefixes
 
     async def count_existing(self) -> bool:
-        """Propose one step of counting the data that is older than its counter. Raises KvError.
+        """Propose one step of counting the keys under a new quota, or the tasks of an upgraded cluster.
 
-        Such data is the keys under a new quota, and the tasks of an upgraded cluster. Returns False if nothing was left
-        to count.
+        Returns False if nothing was left to count. Raises KvError.
         """
         if not self._replica.leads:
             return False
@@ -120,52 +130,59 @@ class Meter:
 
     async def report(self) -> None:
         """Measure the backlogs, and propose those that have changed. Raises KvError."""
-        command = QuotaCommand()
-        may_propose = self._replica.now() >= self._reported_at + REPORT_SECONDS
-        for measured in await self._backlogs():
-            quota = self._store.quotas.prefixes.get(measured.prefix)
-            if quota is None:
-                continue
-            measured.max_bytes = quota.max_bytes
-            if (measured.backlog_bytes, measured.finished_bytes) != (quota.backlog_bytes, quota.finished_bytes):
-                command.backlogs.append(measured)
-                has_crossed_limit = is_backlog_full(measured) != is_backlog_full(quota)
-                if has_crossed_limit:
-                    may_propose = True
-
-        if not command.backlogs or not self._replica.leads:
+        is_report_time = self._replica.now() >= self._reported_at + REPORT_SECONDS
+        measurements = await self._topic_backlogs()
+        measurements += await self._queue_backlogs()
+        changed = self._changed_backlogs(measurements)
+        if not changed or not self._replica.leads:
             return
-        # Schedule another report, because this one may be postponed below.
-        self.report_due.set()
-        if may_propose:
+
+        self.report_due.set()  # schedule another report, in case this one is postponed
+        if is_report_time or any(map(self._has_crossed_limit, changed)):
             self._reported_at = self._replica.now()
+            command = QuotaCommand(backlogs=changed)
             await self._replica.propose_one(Op.QUOTA, command.SerializeToString(), MEMBER.user, MEMBER.revision)
 
-    async def _backlogs(self) -> list[PrefixQuota]:
-        return await self._topic_backlogs() + await self._queue_backlogs()
+    def _changed_backlogs(self, measurements: list[_Measurement]) -> list[PrefixQuota]:
+        """Return a report for each measurement that differs from what its quota has stored."""
+        reports = []
+        for prefix, backlog, finished in measurements:
+            quota = self._store.quotas.prefixes.get(prefix)
+            if quota is None:  # it has been removed meanwhile
+                continue
+            if backlog != quota.backlog_bytes or finished != quota.finished_bytes:
+                reports.append(
+                    PrefixQuota(
+                        prefix=prefix, max_bytes=quota.max_bytes, backlog_bytes=backlog, finished_bytes=finished
+                    )
+                )
+        return reports
 
-    async def _topic_backlogs(self) -> list[PrefixQuota]:
-        """Return the backlogs of topics and subscriptions: the result of `scan`, plus unacknowledged messages."""
-        topics = self._measured_prefixes(TOPIC_KEYS)
-        message_bytes = await self._topics.measure(topics)
+    def _has_crossed_limit(self, report: PrefixQuota) -> bool:
+        return is_backlog_full(report) != is_backlog_full(self._store.quotas.prefixes[report.prefix])
+
+    async def _topic_backlogs(self) -> list[_Measurement]:
+        """Return the backlogs that `scan` has found. That of a topic also includes its unacknowledged messages."""
+        topic_prefixes = self._measured_prefixes(TOPIC_KEYS)
+        message_bytes = await self._topics.measure(topic_prefixes)
         measurements = []
-        for prefix, scanned in sorted(self._scanned_bytes.items()):
-            if prefix in topics or prefix.startswith(SUBSCRIPTION_KEYS):
-                measurements.append(PrefixQuota(prefix=prefix, backlog_bytes=scanned + message_bytes[prefix]))
+        for prefix, scanned_bytes in sorted(self._scanned_bytes.items()):
+            if prefix.startswith(SUBSCRIPTION_KEYS):
+                measurements.append(_Measurement(prefix, scanned_bytes))
+            elif prefix in topic_prefixes:  # otherwise the quota has been removed since the scan
+                measurements.append(_Measurement(prefix, scanned_bytes + message_bytes[prefix]))
         return measurements
 
-    async def _queue_backlogs(self) -> list[PrefixQuota]:
+    async def _queue_backlogs(self) -> list[_Measurement]:
         """Return the backlogs of queues. Apply counts them, but until all tasks are indexed they need a scan."""
         ledger = self._replica.tasks.ledger
-        queues = self._measured_prefixes(QUEUE_KEYS)
-        to_scan = frozenset() if ledger.totals.is_indexed else queues
-        unindexed = await self._unindexed.measure(to_scan)
+        queue_prefixes = self._measured_prefixes(QUEUE_KEYS)
+        to_scan = frozenset() if ledger.totals.is_indexed else queue_prefixes
+        scanned_bytes = await self._unindexed.measure(to_scan)
         measurements = []
-        for prefix in sorted(queues):
-            # Until the index is complete, the function `backlog_bytes` takes the size from the quota that it is given.
-            # So the result of the scan is stored there first.
-            measured = PrefixQuota(prefix=prefix, backlog_bytes=unindexed.get(prefix, 0))
-            measured.backlog_bytes = max(backlog_bytes(ledger, measured), 0)
-            measured.finished_bytes = max(finished_bytes(ledger, measured), 0)
-            measurements.append(measured)
+        for prefix in sorted(queue_prefixes):
+            quota = PrefixQuota(prefix=prefix)
+            backlog = backlog_bytes(ledger, quota) if ledger.totals.is_indexed else scanned_bytes.get(prefix, 0)
+            finished = finished_bytes(ledger, quota)
+            measurements.append(_Measurement(prefix, max(backlog, 0), max(finished, 0)))  # reported sizes are unsigned
         return measurements

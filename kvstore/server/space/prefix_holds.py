@@ -1,19 +1,17 @@
 """Keeps one team's writes from pruning the unread messages of another.
 
-A subscription *holds* the history that it has not read, so that the retention policy does not prune it. There is a size
-limit for unread history, and the writes to all keys count against it. The revision at which that limit is reached is
-the *floor*, and older history is pruned even if it is unread.
+A subscription *holds* the history that it has not read. A `Horizon` has a revision for each key range. Two matter here:
 
-For example, the limit is 2 GB. Team a has 1 MB of unread messages under a/, and team b then writes 3 GB. The floor
-passes the messages of team a. But if a/ has a quota, the hold is *granted* for that prefix alone, and only its 1 MB
-counts. All such prefixes together may keep 2 GB, and the largest is given up first.
+    policy_horizon   how far the retention policy would prune if nothing were held
+    floor            how far even held history is pruned, because the writes to all keys exceed the limit for it
 
-A *horizon* gives each key range the revision at which its history begins.
+For example, that limit is 2 GB. Team a has 1 MB of unread messages under a/, and team b then writes 3 GB, so the floor
+passes the messages of team a. But if a/ has a quota, that prefix is *exempt* from the floor, and only its own 1 MB
+counts. All exempt prefixes together may keep 2 GB, and the largest loses its exemption first.
 """
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple, final
 
 from kvstore.mvcc import schema
@@ -41,28 +39,40 @@ class Hold(NamedTuple):
 
 
 @final
-@dataclass(slots=True)
 class _PrefixChanges:
-    """The changes under a prefix in the revisions [first_revision, end_revision)."""
+    """The sizes of the changes under a prefix, in a window of revisions that moves forward."""
 
-    first_revision: int
-    end_revision: int
-    sizes: Series = field(default_factory=Series)  # their running total of bytes
+    def __init__(self, first_revision: int) -> None:
+        self.first_revision = first_revision
+        self._end_revision = first_revision
+        self.sizes = Series()
+
+    def advance(self, first_revision: int, end_revision: int) -> range:
+        """Move the window, and return the revisions whose changes the caller must add to `sizes`.
+
+        For example, a move from [10, 50) to [20, 70) drops the changes before 20, and returns range(50, 70).
+        """
+        first_missing = max(first_revision, self._end_revision)
+        self.first_revision = first_revision
+        self._end_revision = max(self._end_revision, end_revision)
+        self.sizes.drop_before(schema.event_from(first_revision))
+        return range(first_missing, self._end_revision)
 
 
 @final
 class PrefixHolds:
+    """Decides which prefixes are exempt from the floor."""
+
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._changes: dict[bytes, _PrefixChanges] = {}  # by prefix
-        self._granted: dict[bytes, list[Hold]] = {}  # by prefix: the holds that the last `choose` has granted
-        self.granted_bytes = 0  # the size of the history that they keep
+        self._exempt: dict[bytes, list[Hold]] = {}  # the holds of each exempt prefix
+        self.exempt_bytes = 0  # the size of the history that they keep
 
-    async def choose(self, holds: Sequence[Hold], policy_horizon: Horizon, floor: Horizon, bytes_max: int) -> None:
-        """Decide anew which of the holds below the floor are granted.
-
-        The holds of a prefix are granted together, the prefix with the fewest bytes first, up to `bytes_max` in all.
-        """
+    async def choose_exempt(
+        self, holds: Sequence[Hold], policy_horizon: Horizon, floor: Horizon, bytes_max: int
+    ) -> None:
+        """Decide anew which prefixes are exempt: those that hold the fewest bytes, up to `bytes_max` in all."""
         candidates: dict[bytes, list[Hold]] = {}
         if bytes_max and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
             candidates = await self._holds_below_floor(holds, floor)
@@ -72,27 +82,30 @@ class PrefixHolds:
             first_revisions[prefix] = min([hold.revision for hold in prefix_holds])
         await self._update_changes(first_revisions, policy_horizon)
 
-        self._granted = {}
-        self.granted_bytes = 0
-        smallest_first = sorted((changes.sizes.size, prefix) for prefix, changes in self._changes.items())
+        self._exempt = {}
+        self.exempt_bytes = 0
+        smallest_first = sorted((changes.sizes.total_bytes, prefix) for prefix, changes in self._changes.items())
         for size, prefix in smallest_first:
-            if self.granted_bytes + size <= bytes_max:
-                self._granted[prefix] = candidates[prefix]
-                self.granted_bytes += size
+            if self.exempt_bytes + size <= bytes_max:
+                self._exempt[prefix] = candidates[prefix]
+                self.exempt_bytes += size
 
-    def granted_holds(self) -> list[Hold]:
-        return [hold for holds in self._granted.values() for hold in holds]
+    def exempt_holds(self) -> list[Hold]:
+        return [hold for holds in self._exempt.values() for hold in holds]
 
-    def lowered(self, horizon: Horizon, policy_horizon: Horizon) -> Horizon:
-        """Return `horizon`, lowered so that it prunes nothing that the granted holds need.
+    def spare_exempt(self, horizon: Horizon, *, split_at: Sequence[bytes] = ()) -> Horizon:
+        """Return `horizon`, lowered so that it prunes nothing that the exempt prefixes hold.
 
-        A hold lowers every key range that it overlaps. So the ranges are first split at the edges of the granted
-        prefixes and of the ranges of `policy_horizon`, which keeps a hold from affecting other keys.
+        A hold lowers every key range that it overlaps. So the ranges are first split at the edges of the exempt
+        prefixes and at the keys `split_at`, which keeps a hold from affecting other keys.
         """
-        edges = sorted({*horizon.keys, *policy_horizon.keys, *self._granted, *map(schema.after, self._granted)})
-        revisions = [horizon.at(key) for key in edges]
-        spans = [hold.span for hold in self.granted_holds()]
-        return Horizon(tuple(edges), tuple(revisions)).held(spans)
+        edges = {*horizon.keys, *split_at}
+        for prefix in self._exempt:
+            edges.add(prefix)
+            edges.add(schema.after(prefix))
+        first_keys = tuple(sorted(edges))
+        split_horizon = Horizon(first_keys, tuple(map(horizon.at, first_keys)))
+        return split_horizon.held([hold.span for hold in self.exempt_holds()])
 
     async def _holds_below_floor(self, holds: Sequence[Hold], floor: Horizon) -> dict[bytes, list[Hold]]:
         """Return the holds that begin before `floor` and lie within the prefix of a quota, by that prefix."""
@@ -120,37 +133,30 @@ class PrefixHolds:
         return None
 
     async def _update_changes(self, first_revisions: dict[bytes, int], policy_horizon: Horizon) -> None:
-        """Count each prefix's changes from its first held revision up to the policy's horizon.
-
-        The counts of the previous call are reused. If that call counted the revisions [10, 50) and this one needs
-        [20, 70), the changes before 20 are dropped, and only [50, 70) is read.
-        """
+        """Count each prefix's changes from its first held revision up to the policy's horizon."""
         previous = self._changes
         self._changes = {}
-        # Prefixes that lack the same revisions share one scan: (begin, end) -> prefix -> its changes.
-        scans: dict[tuple[int, int], dict[bytes, Series]] = defaultdict(dict)
+        scans: dict[range, set[bytes]] = defaultdict(set)  # prefixes that lack the same revisions share one scan
         for prefix, first_revision in first_revisions.items():
             changes = previous.get(prefix)
-            if changes is None or changes.first_revision > first_revision:
-                changes = _PrefixChanges(first_revision=first_revision, end_revision=first_revision)
-            begin = max(first_revision, changes.end_revision)
-            end = max(changes.end_revision, policy_horizon.highest(prefix, schema.after(prefix)))
-            changes.sizes.drop_before(schema.event_from(first_revision))
-            scans[begin, end][prefix] = changes.sizes
-            self._changes[prefix] = _PrefixChanges(first_revision, end, changes.sizes)
+            if changes is None or changes.first_revision > first_revision:  # a window cannot move back
+                changes = _PrefixChanges(first_revision)
+            self._changes[prefix] = changes
+            missing_revisions = changes.advance(first_revision, policy_horizon.highest(prefix, schema.after(prefix)))
+            scans[missing_revisions].add(prefix)
 
         budget = self._store.background_budget()
-        for (begin, end), sizes_by_prefix in scans.items():
-            await self._count_revisions(begin, end, sizes_by_prefix, budget)
+        for revisions, prefixes in scans.items():
+            await self._count_revisions(revisions, prefixes, budget)
 
-    async def _count_revisions(
-        self, begin: int, end: int, sizes_by_prefix: dict[bytes, Series], budget: Budget
-    ) -> None:
-        """Add each change in the revisions [begin, end) to the series of the prefixes that its key has."""
-        lengths = {len(prefix) for prefix in sizes_by_prefix}
-        async for rows in walk(self._store.scan, schema.event_from(begin), schema.event_from(end), budget):
+    async def _count_revisions(self, revisions: range, prefixes: set[bytes], budget: Budget) -> None:
+        """Count each change in these revisions for those of the prefixes that its key has."""
+        lengths = {len(prefix) for prefix in prefixes}
+        first_row = schema.event_from(revisions.start)
+        end_row = schema.event_from(revisions.stop)
+        async for rows in walk(self._store.scan, first_row, end_row, budget):
             for row, event in rows:
                 key = event_key(event)
                 key_prefixes = {key[:length] for length in lengths}
-                for prefix in key_prefixes & sizes_by_prefix.keys():
-                    sizes_by_prefix[prefix].add(row, len(event) + len(key) + CHANGE_BYTES)
+                for prefix in key_prefixes & prefixes:
+                    self._changes[prefix].sizes.add(row, len(event) + len(key) + CHANGE_BYTES)

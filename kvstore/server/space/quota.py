@@ -1,15 +1,12 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-The store's size is that of the tasks, of the keys as mvcc/live.py defines it, and of the receipts of idempotency keys.
-Receipts count for at most a sixteenth of the quota, because they expire by themselves and no delete could free them. A
-member that compacts by itself refuses nothing because of old revisions or receipts, since both go away without help.
+The store's size is that of the current keys, their old revisions, the tasks, and the receipts of idempotency keys.
+If the member reclaims space by itself (--auto-compaction-at-quota), only the current keys and the tasks count against
+the quota, since the rest goes away without help.
 
 The quota is a setting and may differ between members, so the applier does not use it. The applier refuses writes while
 the alarm is active, and the alarm goes through the log (state/cluster/alarms.py). Requests are also refused here,
 before they are proposed, so that they fail early and the alarm is already active when the first client sees the error.
-
-For each list of calls, services read only the attribute `tight`, which is true when a single request could exceed the
-quota. Only then do they compute the cost of each request.
 """
 
 from collections.abc import Callable
@@ -22,13 +19,13 @@ from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.rpc.server.base import Call
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.replica import Replica
-from kvstore.server.space.retention import HIGH_SHARE, SLACK_PARTS
+from kvstore.server.space.retention import HIGH_SHARE, slack_bytes
 from kvstore.state.command import Op
 from kvstore.state.space_cost import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
 # Subscribers may write their progress beyond the quota, until the store reaches this multiple of the quota.
-DRAINING_SHARE: Final = 2
+DRAINING_FACTOR: Final = 2
 Message = TypeVar("Message")
 Calls = list[tuple[Call, Message]]
 
@@ -40,23 +37,29 @@ class Quota:
     def __init__(self, replica: Replica, alarms: Alarms) -> None:
         self._replica = replica
         self._alarms = alarms
-        # The quota in bytes, from the flag --quota-backend-bytes. A negative value means no quota.
-        self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES
-        self._receipt_bytes_max = max(self.limit_bytes // SLACK_PARTS, 0)
-        # Whether this member frees space by itself.
-        self.reclaims = replica.config.auto_compaction_at_quota and self.limit_bytes > 0
-
-        self.used_bytes = self._counted_bytes()  # the part of `stored_bytes` that counts against the quota
+        self.limit_bytes = replica.config.quota_backend_bytes or DEFAULT_BYTES  # negative if there is no quota
+        self.reclaims = replica.config.auto_compaction_at_quota and self.limit_bytes > 0  # frees space by itself
+        self._receipt_bytes_max = max(slack_bytes(self.limit_bytes), 0)
         self._request_bytes_max = replica.config.max_request_bytes + PUT_OVERHEAD
-        self.tight = self._could_one_request_fill()
+
+        self.used_bytes = self._measure_used_bytes()  # as of the last applied batch
+        self.tight = self._could_one_request_fill()  # only while this is true must calls pass through `admit`
 
         self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        self.has_full_store_alarm = False
-        self._track_alarm(self.needs_reclaiming)
+        # Whether the store has needed reclaiming while our alarm was active. Only such an alarm is disarmed once there
+        # is room. One that an operator has raised on a half-empty store is left to the operator.
+        self.has_full_store_alarm = self._own_alarm in alarms.active and self.needs_reclaiming
+
+    # Sizes
 
     @property
-    def limit_bytes(self) -> int:
-        return self.flag
+    def flag(self) -> int:
+        """The effective value of the flag --quota-backend-bytes."""
+        return self.limit_bytes
+
+    @flag.setter
+    def flag(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
 
     @property
     def stored_bytes(self) -> int:
@@ -64,68 +67,46 @@ class Quota:
         return self._replica.store.live.total + self._replica.store.task_bytes + self.receipt_bytes
 
     @property
+    def receipt_bytes(self) -> int:
+        """The size of the receipts. It is capped, because they expire by themselves and no delete could free them."""
+        return min(self._replica.store.receipt_bytes, self._receipt_bytes_max)
+
+    @property
     def can_drain(self) -> bool:
-        """Whether ordered subscribers may still write their progress and dead letters (see DRAINING_SHARE)."""
-        return not self.tight or self.stored_bytes < DRAINING_SHARE * self.limit_bytes
+        """Whether ordered subscribers may still write their progress and dead letters (see DRAINING_FACTOR)."""
+        return not self.tight or self.stored_bytes < DRAINING_FACTOR * self.limit_bytes
 
     @property
     def needs_reclaiming(self) -> bool:
         """Whether the store is so full that this member reclaims space (retention.py)."""
-        limit_bytes = self.flag
-        return self.reclaims and self.stored_bytes >= HIGH_SHARE * limit_bytes
+        return self.reclaims and self.stored_bytes >= HIGH_SHARE * self.limit_bytes
 
-    def _counted_bytes(self) -> int:
+    def _measure_used_bytes(self) -> int:
         """Return the size that counts against the quota. If this member reclaims, that is current keys and tasks."""
         if not self.reclaims:
             return self.stored_bytes
         store = self._replica.store
         return store.live.keys + store.task_bytes
 
-    @property
-    def receipt_bytes(self) -> int:
-        return min(self._replica.store.receipt_bytes, self._receipt_bytes_max)
-
     def _could_one_request_fill(self) -> bool:
-        limit_bytes = self.flag
-        if limit_bytes <= 0:
+        if self.limit_bytes <= 0:
             return False  # the store has no quota
-        return self.used_bytes + self._request_bytes_max >= limit_bytes
+        return self.used_bytes + self._request_bytes_max >= self.limit_bytes
 
-    def _track_alarm(self, is_store_full: bool) -> None:
-        """Decide whether this member's alarm is due to a full store, and so is disarmed once there is room.
-
-        That is so only if the store was full at some time while the alarm was active. An alarm that an operator has
-        raised on a half-empty store, for example, is left to the operator.
-        """
-        if self._own_alarm not in self._alarms.active:
-            self.has_full_store_alarm = False
-        elif is_store_full:
-            self.has_full_store_alarm = True
-
-    @property
-    def has_alarm(self) -> bool:
-        """Whether any member's NOSPACE alarm is active."""
-        return any(alarm.alarm == AlarmType.NOSPACE for alarm in self._alarms.active)
-
-    async def disarm_if_freed(self) -> None:
-        """Disarm the alarm that a full store has raised, if there is room again. Raises KvError."""
-        if self.has_full_store_alarm and not self.needs_reclaiming:
-            member = self._replica.member_id
-            request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
-            await self._replica.propose_one(Op.ALARM, request.SerializeToString())
+    # Enforcing the quota
 
     def applied(self) -> None:
         """Update the used size after a batch has been applied, and raise the alarm if it has grown beyond the quota."""
         before = self.used_bytes
-        self.used_bytes = self._counted_bytes()
+        self.used_bytes = self._measure_used_bytes()
         self.tight = self._could_one_request_fill()
         if not self.tight:
             if self.has_full_store_alarm:
-                self._track_alarm(is_store_full=False)
+                self.has_full_store_alarm = self._own_alarm in self._alarms.active  # it may have been disarmed
             return
 
         # The log's replay after a restart may have activated the alarm.
-        self._track_alarm(self.needs_reclaiming)
+        self._note_cause_of_alarm(self.needs_reclaiming)
 
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
@@ -140,23 +121,42 @@ class Quota:
         successful write. If it is not, the applier refuses it.
         """
         admitted = []
-        limit_bytes = self.flag
         is_alarm_active = self._own_alarm in self._alarms.active
         for call, request in calls:
             size = cost(request)
-            fits = size <= 0 or self.used_bytes + size < limit_bytes
+            fits = size <= 0 or self.used_bytes + size < self.limit_bytes
             if fits or (is_alarm_active and call.text(IDEMPOTENCY_KEY)):
                 admitted.append((call, request))
             else:
                 self._raise_alarm(done=partial(call.fail, NO_SPACE))
         return admitted
 
+    # The alarm
+
+    @property
+    def has_alarm(self) -> bool:
+        """Whether any member's NOSPACE alarm is active."""
+        return any(alarm.alarm == AlarmType.NOSPACE for alarm in self._alarms.active)
+
+    async def disarm_if_freed(self) -> None:
+        """Disarm the alarm that a full store has raised, if there is room again. Raises KvError."""
+        if self.has_full_store_alarm and not self.needs_reclaiming:
+            member = self._replica.member_id
+            request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
+            await self._replica.propose_one(Op.ALARM, request.SerializeToString())
+
     def _raise_alarm(self, done: Callable[[], None]) -> None:
         # Read this now, since space may be reclaimed before the alarm becomes active.
-        is_store_full = self.needs_reclaiming
+        needed_reclaiming = self.needs_reclaiming
 
         def raised() -> None:
-            self._track_alarm(is_store_full)
+            self._note_cause_of_alarm(needed_reclaiming)
             done()
 
         self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)
+
+    def _note_cause_of_alarm(self, needed_reclaiming: bool) -> None:
+        if self._own_alarm not in self._alarms.active:
+            self.has_full_store_alarm = False
+        elif needed_reclaiming:
+            self.has_full_store_alarm = True

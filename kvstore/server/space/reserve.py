@@ -23,7 +23,7 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.errors import NO_SPACE, KvError, quota_exceeded, rate_limited
 from kvstore.pb.command_pb2 import Request
 from kvstore.server.replica import Replica
-from kvstore.server.requests.batcher import WAITING_BYTES_MAX
+from kvstore.server.requests.own_requests import WAITING_BYTES_MAX
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.space.demand import Demand, demand_of
 from kvstore.server.space.quota import Quota
@@ -43,12 +43,12 @@ class Shares(NamedTuple):
     new_work: float
     under_way: float
 
-    def of(self, demand: Demand) -> float:
+    def for_demand(self, demand: Demand) -> float:
         return self.new_work if demand.is_new_work else self.under_way
 
 
-LARGE_TENANTS: Final = Shares(new_work=0.90, under_way=0.93)
-ALL_TENANTS: Final = Shares(new_work=0.95, under_way=0.98)
+LARGE_TENANT_SHARES: Final = Shares(new_work=0.90, under_way=0.93)
+SMALL_TENANT_SHARES: Final = Shares(new_work=0.95, under_way=0.98)
 LOG_SECONDS: Final = 60.0
 
 _REMEDY: Final = "delete tasks or dead letters, or raise quota-backend-bytes"
@@ -58,17 +58,48 @@ ABOVE_QUOTA: Final = quota_exceeded(f"the store is nearly full, and the queue st
 
 
 @final
+class _InFlight:
+    """The sum of the demands that have been admitted and have no result yet."""
+
+    def __init__(self) -> None:
+        self.total_bytes = 0
+        self.queues: Counter[str] = Counter()  # bytes, by queue
+        self.messages: Counter[bytes] = Counter()  # bytes, by the message's key
+
+    def count_until_done(self, proposal: Proposal, demand: Demand) -> None:
+        self.total_bytes += demand.size
+        self.queues.update(demand.queues)
+        self.messages.update(demand.messages)
+        proposal.done = partial(self._release, demand, proposal.done)
+
+    def _release(self, demand: Demand, done: Callable[[Result], None], result: Result) -> None:
+        self.total_bytes -= demand.size
+        _subtract(self.queues, demand.queues)
+        _subtract(self.messages, demand.messages)
+        done(result)
+
+
+def _subtract(totals: Counter[AnyStr], sizes: Counter[AnyStr]) -> None:
+    """Do what `totals -= sizes` does, but visit only the totals that change."""
+    for name, size in sizes.items():
+        totals[name] -= size
+        if not totals[name]:
+            del totals[name]
+
+
+@final
 class Reserve:
+    """Admits or refuses this member's proposals while its store is nearly full."""
+
     def __init__(self, replica: Replica, quota: Quota) -> None:
         self._replica = replica
         self._quota = quota
-        self._in_flight = Demand()
-        self._in_flight_bytes = 0
+        self._in_flight = _InFlight()
         self._log_at = 0.0
         self.refusals = 0  # since this member started, for /metrics
 
     @property
-    def is_near(self) -> bool:
+    def may_refuse(self) -> bool:
         """Whether the requests in flight could fill the store so far that some must be refused.
 
         Only then must proposals pass through `admit`.
@@ -77,7 +108,7 @@ class Reserve:
 
     def is_crowded(self, added: int) -> bool:
         """Whether `added` more bytes would fill the store so far that new work of large tenants is refused."""
-        return not self._fits(added, LARGE_TENANTS.new_work)
+        return not self._fits(added, LARGE_TENANT_SHARES.new_work)
 
     def admit(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that leave the reserve free, and refuse the others."""
@@ -89,7 +120,9 @@ class Reserve:
 
     def has_room(self, queue: str, size: int, planned: int) -> bool:
         """Whether the queue may get a new task of this size, after `planned` bytes that are not in flight yet."""
-        return self._space_error(Demand(Counter({queue: size}), other_bytes=planned, is_new_work=True)) is None
+        demand = Demand(other_bytes=planned, is_new_work=True)
+        demand.queues[queue] = size
+        return self._space_error(demand) is None
 
     def _admit_or_refuse(self, proposal: Proposal) -> bool:
         """Count the proposal as in flight and return True, or fail it and return False."""
@@ -101,26 +134,29 @@ class Reserve:
         except DecodeError:
             return True  # apply reports a malformed request
 
-        demand = demand_of(request, self._replica.store, self._replica.tasks.lifecycle)
+        demand = self._net_demand(request)
         # The queues of built-in jobs are exempt, so that a nearly full store still runs backups.
-        is_producer = bool(demand.messages) or not all(map(is_job_queue, demand.queues))
-        # A message replaces the previous message with the same key. So if such a message is in flight, only the bytes
-        # by which the new one is larger count.
-        for key, size in demand.messages.items():
-            demand.messages[key] = max(size - self._in_flight.messages[key], 0)
-
-        refusal = self._space_error(demand) if is_producer else None
-        if refusal is None or self._was_applied_before(proposal):
-            self._count_in_flight(demand, sign=1)
-            proposal.done = partial(self._release, demand, proposal.done)
+        is_exempt = not demand.messages and all(map(is_job_queue, demand.queues))
+        error = None if is_exempt else self._space_error(demand)
+        if error is None or self._was_applied_before(proposal):
+            self._in_flight.count_until_done(proposal, demand)
             return True
 
         self._note_refusal()
-        if demand.is_report:  # a worker reports the outcome of a task
-            proposal.done(RETRY_LATER)
-        else:
-            proposal.done(self._permission_error(request) or refusal)
+        proposal.done(self._error_for_client(request, demand, error))
         return False
+
+    def _net_demand(self, request: Request) -> Demand:
+        """Return what the request adds. A message replaces one in flight with its key, so only its growth counts."""
+        demand = demand_of(request, self._replica.store, self._replica.tasks.lifecycle)
+        for key, size in demand.messages.items():
+            demand.messages[key] = max(size - self._in_flight.messages[key], 0)
+        return demand
+
+    def _error_for_client(self, request: Request, demand: Demand, space_error: KvError) -> KvError:
+        if demand.is_report:  # a worker reports the outcome of a task
+            return RETRY_LATER
+        return self._permission_error(request) or space_error
 
     def _permission_error(self, request: Request) -> KvError | None:
         """Check a submission's permissions, since the refusal would reveal the ids and sizes of others' queues."""
@@ -137,29 +173,24 @@ class Reserve:
 
     def _space_error(self, demand: Demand) -> KvError | None:
         """Return the error with which the demand is refused, or None if there is room for it."""
-        if self._fits(demand.size, LARGE_TENANTS.of(demand)):
-            return None
+        if self._fits(demand.size, LARGE_TENANT_SHARES.for_demand(demand)):
+            return None  # there is room for every tenant
+
         for queue, size in demand.queues.items():
-            if is_large(self._replica, self._quota.limit_bytes, queue, size + self._in_flight.queues[queue]):
-                return ABOVE_QUOTA if own_limits(self._replica.store.quotas, queue) else NO_SPACE
-        return None if self._fits(demand.size, ALL_TENANTS.of(demand)) else NO_SPACE
+            added_bytes = size + self._in_flight.queues[queue]
+            if is_large(self._replica, self._quota.limit_bytes, queue, added_bytes):
+                has_own_quota = own_limits(self._replica.store.quotas, queue) > 0
+                return ABOVE_QUOTA if has_own_quota else NO_SPACE
+
+        if self._fits(demand.size, SMALL_TENANT_SHARES.for_demand(demand)):
+            return None  # only small tenants are involved, and there is still room for those
+        return NO_SPACE
 
     def _fits(self, size: int, share: float) -> bool:
-        quota_bytes = self._quota.flag
+        quota_bytes = self._quota.limit_bytes
         if quota_bytes <= 0:
             return True  # the store has no quota
-        return self._quota.used_bytes + self._in_flight_bytes + size <= share * quota_bytes
-
-    def _count_in_flight(self, demand: Demand, sign: int) -> None:
-        """Add a demand to what is in flight if `sign` is 1, or subtract it if `sign` is -1."""
-        self._in_flight_bytes += sign * demand.size
-        _add(self._in_flight.queues, demand.queues, sign)
-        _add(self._in_flight.messages, demand.messages, sign)
-
-    def _release(self, demand: Demand, done: Callable[[Result], None], result: Result) -> None:
-        """Stop counting a completed request as in flight, and pass its result on."""
-        self._count_in_flight(demand, sign=-1)
-        done(result)
+        return self._quota.used_bytes + self._in_flight.total_bytes + size <= share * quota_bytes
 
     def _note_refusal(self) -> None:
         self.refusals += 1
@@ -173,11 +204,3 @@ class Reserve:
             largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
             what_to_do=_REMEDY,
         )
-
-
-def _add(totals: Counter[AnyStr], sizes: Counter[AnyStr], sign: int) -> None:
-    """Add or subtract sizes. Counter's own operators would visit all totals, not only those that change."""
-    for name, size in sizes.items():
-        totals[name] += sign * size
-        if not totals[name]:
-            del totals[name]

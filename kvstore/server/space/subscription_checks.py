@@ -1,22 +1,29 @@
 """Records in the log what a pruning means for each subscription, before the pruning itself is proposed.
 
-A *check* lets a subscription skip revisions. For example, a subscription would resume at revision 100, and the history
-is about to be pruned up to 500:
+A `SubscriptionCheck` is a record that lets a subscription skip revisions. For example, a subscription would resume at
+revision 100, and the history is about to be pruned up to 500:
 
     its next change is at 700   the check skips to 700, and nothing is lost
     its next change is at 300   the check skips to 500, and has a *gap* from 300 to 499, of which the consumer is told
+
+A subscription's `Progress` has three revisions that matter here:
+
+    resume_revision   where it would continue to read (100)
+    first_unread      the next change of its keys (700 or 300)
+    first_pending     the same, or an older change that still waits in its queue
 
 A *horizon* is the revision at which the history begins. state/topics/gaps.py applies the checks.
 """
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import (
@@ -29,7 +36,8 @@ from kvstore.pb.tasks_pb2 import (
     TasksFeed,
 )
 from kvstore.server.replica import Replica
-from kvstore.server.space.subscription_progress import Progress, droppable, first_kept_revision, queued_messages
+from kvstore.server.space.subscription_progress import Progress, first_kept_revision
+from kvstore.server.space.unread import queued_messages, removable_messages
 from kvstore.state.command import Op
 from kvstore.state.topics.gaps import message_revision
 
@@ -38,21 +46,29 @@ log = structlog.get_logger(__name__)
 ITEMS_MAX: Final = 1000  # maximum number of checks and pruned messages per request
 
 
+class _Removal(NamedTuple):
+    task_id: str
+    cost: int  # how many messages apply has to touch
+
+
+def can_record_checks(replica: Replica) -> bool:
+    return replica.store.feature_level >= schema.LEVEL_DELIVERY
+
+
 async def record_checks(
-    replica: Replica, examined: Sequence[Progress], new_horizon: Horizon, *, target: Horizon
+    replica: Replica, progresses: Sequence[Progress], new_horizon: Horizon, *, target: Horizon
 ) -> None:
     """Record the gaps that pruning to `new_horizon` causes. Raises KvError.
 
     A subscription that loses nothing gets a check too if it is behind `target`, the horizon that pruning aims for.
     """
     checks: list[SubscriptionCheck] = []
-    for progress in examined:
+    for progress in progresses:
         first_kept = first_kept_revision(new_horizon, progress.subscription)
-        is_behind_target = progress.resume_revision < first_kept_revision(target, progress.subscription)
-        can_skip_ahead = progress.resume_revision < progress.first_unread
-        if progress.first_pending < first_kept:
+        loses_changes = progress.first_pending < first_kept
+        if loses_changes:
             await _record_gap(replica, progress, first_kept)
-        elif is_behind_target and can_skip_ahead:
+        elif _should_skip_ahead(progress, target):
             checks.append(_new_check(progress, skip_to=progress.first_unread))
 
         if len(checks) == ITEMS_MAX:
@@ -62,13 +78,18 @@ async def record_checks(
         await _propose(replica, checks)
 
 
-async def move_groups(replica: Replica, examined: Sequence[Progress], horizon: Horizon) -> None:
+def _should_skip_ahead(progress: Progress, target: Horizon) -> bool:
+    is_behind_target = progress.resume_revision < first_kept_revision(target, progress.subscription)
+    return is_behind_target and progress.resume_revision < progress.first_unread
+
+
+async def move_groups(replica: Replica, progresses: Sequence[Progress], horizon: Horizon) -> None:
     """Move lagging consumer groups to the start of the history, at a feature level that has no checks.
 
     The command that dispatches messages (TasksFeed) also moves a group's offset, so it is sent without messages. A gap
     is then visible only in the list of groups.
     """
-    for progress in examined:
+    for progress in progresses:
         group = progress.subscription
         first_kept = first_kept_revision(horizon, group)
         if progress.resume_revision >= first_kept:
@@ -97,7 +118,8 @@ def _new_check(progress: Progress, skip_to: int) -> SubscriptionCheck:
 async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> None:
     """Record that a subscription loses its changes before `first_kept`, and remove them from its queue."""
     messages = await queued_messages(replica.store, progress.subscription.name, replica.store.budget())
-    candidates = droppable(messages, progress.retention_floor)
+    # A message on which a consumer is working may be allowed to stay.
+    candidates = removable_messages(messages, progress.retention_floor)
     lost = [message.delivery for message in candidates if message.revision < first_kept]
     first_step, *later_steps = _steps(lost)
 
@@ -107,36 +129,38 @@ async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> 
     await _propose(replica, [check])
     _log_gap(progress, first_kept)
 
-    gap_count = check.gaps + 1  # including the gap that has just been recorded
+    gap_count = progress.subscription.gaps + 1  # including the gap that has just been recorded
     for task_ids in later_steps:
         await _propose(replica, [SubscriptionCheck(queue=check.queue, id=check.id, gaps=gap_count, pruned=task_ids)])
 
 
 def _steps(lost: list[Delivery]) -> list[list[str]]:
-    """Divide the removal of messages into one or more steps of about ITEMS_MAX, and return each step's task ids.
-
-    The messages of one key are delivered in order: if a key has the messages 1, 2 and 3, then 2 and 3 are *blocked*.
-    Removing 1 would deliver 2, so the blocked messages go first, and the order is 3, 2, 1.
-
-    Removing a blocked message only marks it as cancelled. All three messages are deleted when 1 is removed, so that
-    removal costs as much as three.
-    """
-    newest_first = sorted(lost, key=_revision_of, reverse=True)
-    blocked = [delivery for delivery in newest_first if delivery.is_behind]
-    unblocked = [delivery for delivery in newest_first if not delivery.is_behind]
-    blocked_by_key = Counter([delivery.order for delivery in blocked])  # the field `order` identifies the key
-    costs = [(delivery.item, 1) for delivery in blocked]
-    costs += [(delivery.item, 1 + blocked_by_key[delivery.order]) for delivery in unblocked]
-
+    """Divide the removal of messages into one or more steps of about ITEMS_MAX, and return each step's task ids."""
     steps: list[list[str]] = [[]]
     step_cost = 0
-    for task_id, cost in costs:
-        if steps[-1] and step_cost + cost > ITEMS_MAX:
+    for removal in _ordered_removals(lost):
+        if steps[-1] and step_cost + removal.cost > ITEMS_MAX:
             steps.append([])
             step_cost = 0
-        steps[-1].append(task_id)
-        step_cost += cost
+        steps[-1].append(removal.task_id)
+        step_cost += removal.cost
     return steps
+
+
+def _ordered_removals(lost: list[Delivery]) -> list[_Removal]:
+    """Order the removals so that none of them causes another lost message to be delivered.
+
+    If a key has the messages 1, 2 and 3, then 2 and 3 wait *behind* 1. Removing 1 would deliver 2, so the order is
+    3, 2, 1. The first two removals only cancel their messages, and the last one deletes all three.
+    """
+    newest_first = sorted(lost, key=_revision_of, reverse=True)
+    behind = [delivery for delivery in newest_first if delivery.is_behind]
+    in_front = [delivery for delivery in newest_first if not delivery.is_behind]
+    behind_by_key = Counter([delivery.order for delivery in behind])  # the field `order` identifies the key
+
+    cancellations = [_Removal(task_id=delivery.item, cost=1) for delivery in behind]
+    deletions = [_Removal(task_id=delivery.item, cost=1 + behind_by_key[delivery.order]) for delivery in in_front]
+    return cancellations + deletions
 
 
 def _revision_of(delivery: Delivery) -> int:

@@ -9,12 +9,13 @@ refer to the history, so they need it too. For example:
     revision 31   the first revision after the offset         resume_revision
     revision 80   the next change of the subscription's keys  first_unread
 
-A *horizon* is the revision at which the history begins, which may differ by key range.
+A *horizon* is the revision at which the history begins, which may differ by key range. Two things move it: the
+cluster's *retention policy*, and the *limits of a topic* on the number, size or age of its own messages.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
-from typing import Final, NamedTuple, final
+from dataclasses import dataclass, replace
+from typing import Final, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -23,14 +24,12 @@ from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import Place
-from kvstore.pb.tasks_pb2 import (
-    Delivery,
-    Subscription,
-)
+from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
-from kvstore.server.space.unread import Search, may_hide_unread, oldest_dead_letter, queued, search_all
+from kvstore.server.space.change_search import Search, may_hide_unread, search_all
+from kvstore.server.space.unread import oldest_dead_letter, queued_messages, removable_messages
 from kvstore.state.tasks.tables.consumer_groups import next_revision
-from kvstore.state.topics.gaps import message_revision, resume_revision
+from kvstore.state.topics.gaps import resume_revision
 from kvstore.state.topics.offsets import offset_of
 
 _NO_FLOOR: Final = Horizon()
@@ -45,17 +44,12 @@ class Progress:
     offset: Place
     resume_revision: int  # where reading would continue
     first_unread: int  # no unread change is older than this
-    first_pending: int  # pruning this revision causes a gap
-    first_needed: int  # like `first_pending`, but also counts dead letters and messages that are not `droppable`
-    retention_floor: int  # how far the retention policy prunes in any case, without the limits of topics
+    first_pending: int  # the oldest change that is unread, or is queued and could be removed from the queue
+    first_needed: int  # the oldest change that is unread, queued or a dead letter
+    retention_floor: int  # the retention policy prunes the changes before this, even if they are unread
 
 
-class QueuedMessage(NamedTuple):
-    revision: int
-    delivery: Delivery
-
-
-async def examine(
+async def read_progress(
     replica: Replica, queues: Collection[str], target: Horizon, *, lookahead: int, floor: Horizon = _NO_FLOOR
 ) -> list[Progress]:
     """Return the progress of the subscriptions with these queues. Deleted subscriptions are left out.
@@ -65,11 +59,9 @@ async def examine(
     floor: how far the history is about to be pruned even if it is unread.
     """
     store = replica.store
-    pruned_anyway = floor.raised(store.horizon)  # the later of the two, for each key
-    floor_without_topic_limits = Horizon(pruned_anyway.keys, pruned_anyway.revisions)
-    latest_target = max([target.highest(), *target.topics.values()])
+    retention_floors = _without_topic_limits(floor.raised(store.horizon))  # the later of the two, for each key
     budget = store.background_budget()
-    search_end = min(latest_target + lookahead, store.current_revision + 1)
+    search_end = _search_end(store, target, lookahead)
 
     searches = []
     for queue in sorted(queues):
@@ -79,14 +71,23 @@ async def examine(
         await budget.pause_if_spent()
     await search_all(store, [search for search in searches if _begins_before(search, target)], search_end)
 
-    examined = []
+    progresses = []
     for search in searches:
         was_searched = _begins_before(search, target)
         first_unread = _first_unread(store, search, search_end) if was_searched else search.first_revision
-        retention_floor = first_kept_revision(floor_without_topic_limits, search.subscription)
-        examined.append(await _progress_of(replica, search, first_unread, retention_floor, budget))
+        retention_floor = first_kept_revision(retention_floors, search.subscription)
+        progresses.append(await _progress_of(replica, search, first_unread, retention_floor, budget))
         await budget.pause_if_spent()
-    return examined
+    return progresses
+
+
+def _without_topic_limits(horizon: Horizon) -> Horizon:
+    return replace(horizon, topics={})
+
+
+def _search_end(store: MvccStore, target: Horizon, lookahead: int) -> int:
+    latest_target = max([target.highest(), *target.topics.values()])
+    return min(latest_target + lookahead, store.current_revision + 1)
 
 
 def _new_search(store: MvccStore, stored_subscription: Subscription) -> Search:
@@ -114,11 +115,10 @@ def _first_unread(store: MvccStore, search: Search, search_end: int) -> int:
     # The search began in pruned history, where only the newest put of each key is left. If there is any trace of a
     # lost change, its revision is unknown, so everything from the start of the search counts as unread.
     first_kept = first_kept_revision(store.horizon, search.subscription)
-    if found_revision < first_kept:
-        return search.first_revision
-    if found_revision == first_kept and may_hide_unread(store, search):
-        return search.first_revision
-    return found_revision
+    found_pruned_change = found_revision < first_kept
+    # A put in the first kept revision replaces its key's older put, which would have been the trace.
+    trace_may_be_replaced = found_revision == first_kept and may_hide_unread(store, search)
+    return search.first_revision if found_pruned_change or trace_may_be_replaced else found_revision
 
 
 async def _progress_of(
@@ -132,20 +132,20 @@ async def _progress_of(
     store = replica.store
     subscription = search.subscription
     first_kept = first_kept_revision(store.horizon, subscription)
-    first_pending = min([first_unread, *deferred_revisions(subscription)])
-    first_needed = first_pending
+    unread_revisions = [first_unread, *deferred_revisions(subscription)]
 
     queue = replica.tasks.ledger.queues.get(SUBSCRIPTION_QUEUE + subscription.name)
-    if queue is not None:
-        has_messages = queue.row.waiting or queue.row.delayed or queue.running
-        if has_messages:
-            messages = await queued_messages(store, subscription.name, budget)
-            for message in droppable(messages, retention_floor):
-                first_pending = min(first_pending, message.revision)
-            for message in messages:
-                first_needed = min(first_needed, message.revision)
-        if queue.row.dead:
-            first_needed = await oldest_dead_letter(store, subscription.name, first_kept, first_needed, budget)
+    has_messages = queue is not None and (queue.row.waiting or queue.row.delayed or queue.running)
+    messages = await queued_messages(store, subscription.name, budget) if has_messages else []
+    removable_revisions = [message.revision for message in removable_messages(messages, retention_floor)]
+    queued_revisions = [message.revision for message in messages]
+
+    first_pending = min(unread_revisions + removable_revisions)
+    first_needed = min(unread_revisions + queued_revisions)
+    if queue is not None and queue.row.dead:
+        older_letter = await oldest_dead_letter(store, subscription.name, range(first_kept, first_needed), budget)
+        if older_letter is not None:
+            first_needed = older_letter
 
     return Progress(
         subscription=subscription,
@@ -156,33 +156,6 @@ async def _progress_of(
         first_needed=first_needed,
         retention_floor=retention_floor,
     )
-
-
-async def queued_messages(store: MvccStore, name: str, budget: Budget) -> list[QueuedMessage]:
-    """Return the messages in a subscription's queue that are neither acknowledged nor cancelled."""
-    messages = []
-    async for delivery in queued(store, name, budget):
-        if delivery.task.is_cancelled:
-            continue
-        task_id = delivery.item
-        revision = message_revision(task_id)
-        if revision is not None:  # the queue also has tasks that report gaps
-            messages.append(QueuedMessage(revision, delivery))
-    return messages
-
-
-def droppable(messages: list[QueuedMessage], retention_floor: int) -> list[QueuedMessage]:
-    """Return the messages that may be removed from their queue.
-
-    A topic's limits spare a message while a consumer works on it. Otherwise a lagging group might never finish one.
-    The retention policy makes no such exception.
-    """
-    selected = []
-    for message in messages:
-        is_assigned = bool(message.delivery.holder)
-        if not is_assigned or message.revision < retention_floor:
-            selected.append(message)
-    return selected
 
 
 def first_kept_revision(horizon: Horizon, subscription: Subscription) -> int:

@@ -38,16 +38,16 @@ class Series:
 
     def __init__(self) -> None:
         self._points: list[_Point] = []  # oldest first
-        # The totals never decrease, even when messages are dropped.
-        self._total_messages = 0
-        self._total_bytes = 0
+        # These two never decrease, even when messages are dropped.
+        self._added_messages = 0
+        self._added_bytes = 0
         self.last_deletion = 0  # the revision in which a key was last deleted
 
     def add(self, row: bytes, size: int) -> None:
-        self._points.append(_Point(row, self._total_messages, self._total_bytes))
-        self._total_messages += 1
-        self._total_bytes += size
-        if self._total_messages % (4 * PRECISION) == 0:
+        self._points.append(_Point(row, self._added_messages, self._added_bytes))
+        self._added_messages += 1
+        self._added_bytes += size
+        if self._added_messages % (4 * PRECISION) == 0:
             self._thin_out()
 
     def _thin_out(self) -> None:
@@ -61,7 +61,7 @@ class Series:
         kept = [self._points[0]]
         for point, next_point in pairwise(self._points[1:]):
             gap_without_point = next_point.messages_before - kept[-1].messages_before
-            newer_messages = self._total_messages - next_point.messages_before
+            newer_messages = self._added_messages - next_point.messages_before
             if gap_without_point * PRECISION > newer_messages:
                 kept.append(point)
         self._points = [*kept, self._points[-1]]
@@ -73,41 +73,47 @@ class Series:
         return bool(self._points) and self._points[0].row < row
 
     @property
-    def size(self) -> int:
+    def total_bytes(self) -> int:
         """The bytes of the messages' keys and values. Old messages are only sampled, so this may be slightly low."""
-        return self._total_bytes - self._points[0].bytes_before if self._points else 0
+        return self._added_bytes - self._points[0].bytes_before if self._points else 0
 
-    def first_to_keep(self, messages: int, size: int) -> int:
-        """Return the latest revision from which the topic has at least `messages` messages or `size` bytes.
+    def first_to_keep(self, max_messages: int, max_bytes: int) -> int:
+        """Return the latest revision from which the topic still reaches one of the limits, or 0 if it reaches neither.
 
-        Returns 0 if the topic reaches neither limit. A limit of 0 means no limit.
+        A limit of 0 means no limit.
         """
-        # For each limit, count the points from which the remaining messages still reach that limit. These are always
-        # the oldest points, so the last of them is where the topic should begin.
-        points_by_count = 0
-        if messages:
-            excess_messages = self._total_messages - messages
-            points_by_count = bisect_right(self._points, excess_messages, key=lambda point: point.messages_before)
-        points_by_size = 0
-        if size:
-            excess_bytes = self._total_bytes - size
-            points_by_size = bisect_right(self._points, excess_bytes, key=lambda point: point.bytes_before)
+        # From each of the points [0, end), the remaining messages still reach a limit.
+        end = 0
+        if max_messages:
+            excess_messages = self._added_messages - max_messages
+            end = bisect_right(self._points, excess_messages, key=lambda point: point.messages_before)
+        if max_bytes:
+            excess_bytes = self._added_bytes - max_bytes
+            end_for_bytes = bisect_right(self._points, excess_bytes, key=lambda point: point.bytes_before)
+            end = max(end, end_for_bytes)  # the stricter limit decides
 
-        point_count = max(points_by_count, points_by_size)  # the stricter limit decides
-        if point_count == 0:
+        if end == 0:
             return 0
-        revision, _ = schema.split_event(self._points[point_count - 1].row)
+        revision, _ = schema.split_event(self._points[end - 1].row)
         return revision
+
+
+class SeriesKey(NamedTuple):
+    prefix: bytes  # one of the tally's prefixes
+    topic: bytes  # what all keys of the topic begin with
 
 
 @final
 class Tally:
-    """The messages under some prefixes, from the event row `start` on."""
+    """Counts the messages under some prefixes, from the event row `start` on, in a series for each prefix and topic.
+
+    Quotas pass their prefixes to the constructor, and each may cover several topics. The limits of topics count exactly
+    one topic per prefix, and use `set_topics` and `of_topic`.
+    """
 
     def __init__(self, prefixes: frozenset[bytes] = frozenset(), start: bytes = schema.EVENT) -> None:
         self.prefixes = prefixes
-        # A prefix may cover several topics, and each gets a series. The key is (the prefix, the topic's own prefix).
-        self.series: dict[tuple[bytes, bytes], Series] = defaultdict(Series)
+        self.series: dict[SeriesKey, Series] = defaultdict(Series)
         self._prefix_lengths = {len(prefix) for prefix in prefixes}
         self._next_row = start  # the first event row that has not been counted
 
@@ -122,20 +128,23 @@ class Tally:
             await self._count_events(store, TOPIC_KEYS, self._next_row, end)
         self._next_row = max(self._next_row, end)
 
-    async def set_topics(self, store: MvccStore, prefixes: frozenset[bytes]) -> None:
-        """Change the prefixes, which must each be that of one topic, and count the past messages of the new ones."""
-        for prefix in self.prefixes - prefixes:
-            self.series.pop((prefix, prefix), None)
-        added = prefixes - self.prefixes
-        self.prefixes = prefixes
-        self._prefix_lengths = {len(prefix) for prefix in prefixes}
+    async def set_topics(self, store: MvccStore, topics: frozenset[bytes]) -> None:
+        """Count exactly these topics from now on, including the past messages of the new ones."""
+        for topic in self.prefixes - topics:
+            self.series.pop(SeriesKey(prefix=topic, topic=topic), None)
+        added = topics - self.prefixes
+        self.prefixes = topics
+        self._prefix_lengths = {len(topic) for topic in topics}
         budget = store.background_budget()
-        for prefix in sorted(added):
-            await self._count_events(store, prefix, schema.EVENT, self._next_row)
+        for topic in sorted(added):
+            await self._count_events(store, topic, schema.EVENT, self._next_row)
             await budget.pause_if_spent()
 
-    async def _count_events(self, store: MvccStore, prefix: bytes, first: bytes, end: bytes) -> None:
-        search = EventSearch(prefix, schema.after(prefix), first, end)
+    def of_topic(self, topic: bytes) -> Series:
+        return self.series[SeriesKey(prefix=topic, topic=topic)]
+
+    async def _count_events(self, store: MvccStore, under: bytes, first: bytes, end: bytes) -> None:
+        search = EventSearch(under, schema.after(under), first, end)
         budget = store.background_budget()
         while not search.done:
             for row, event in search.step(store):
@@ -148,12 +157,18 @@ class Tally:
         if not topic:
             return
 
+        revision, _ = schema.split_event(row)
         for prefix in self.covering(key):
-            revision, _ = schema.split_event(row)
             if is_delete(event):
-                self.series[prefix, topic].last_deletion = revision
-                continue
-            # Only a topic's limits prune a key beyond the revision at which the history begins.
-            is_dropped_by_limit = store.horizon.at(key) <= revision < store.pruned.at(key)
-            if not is_dropped_by_limit:
-                self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))
+                self.series[SeriesKey(prefix, topic)].last_deletion = revision
+            elif not _is_dropped_by_limit(store, key, revision):
+                self.series[SeriesKey(prefix, topic)].add(row, stored_bytes(event_kv(event)))
+
+
+def _is_dropped_by_limit(store: MvccStore, key: bytes, revision: int) -> bool:
+    """Whether the limits of its topic have already dropped a message whose event is still on disk."""
+    history_start = store.horizon.at(key)
+    if revision < history_start:
+        return False  # an event that outlives the history is its key's value, which still takes space
+    first_kept_by_limits = store.pruned.at(key)
+    return revision < first_kept_by_limits

@@ -1,10 +1,13 @@
 """Finds the oldest finished tasks of the queues that retention has chosen, and proposes to prune them."""
 
+from collections.abc import AsyncIterator
 from typing import Final, final
 
 import structlog
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.walk import walk
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, TaskCommand
 from kvstore.server.replica import Replica
@@ -32,11 +35,11 @@ class TaskPruner:
         self._replica = replica
         self._log_at = 0.0
 
-    async def prune(self, task_bytes: dict[str, int]) -> bool:
-        """Free up to these bytes in each queue. Returns whether any task was old enough. Raises KvError."""
+    async def prune(self, bytes_to_free_by_queue: dict[str, int]) -> bool:
+        """Prune the oldest tasks of each queue. Returns whether any task was old enough. Raises KvError."""
         has_pruned = False
         budget = self._replica.store.budget()
-        for queue, needed in task_bytes.items():
+        for queue, needed in bytes_to_free_by_queue.items():
             freed = await self._prune_queue(queue, needed)
             if freed > 0:
                 has_pruned = True
@@ -51,6 +54,7 @@ class TaskPruner:
 
     async def _prune_queue(self, queue: str, needed: int) -> int:
         if self._replica.store.feature_level < schema.LEVEL_TASK_INDEX:
+            # Without the index, tasks cannot be found by queue, so all of them count as one queue.
             return await delete_oldest_tasks(self._replica, needed)
         # A cancelled task may still be retried, so cancelled tasks are pruned only after the successful ones.
         freed = await self._prune_oldest(queue, DONE, needed)
@@ -60,32 +64,54 @@ class TaskPruner:
     async def _prune_oldest(self, queue: str, state: int, needed: int) -> int:
         """Prune the queue's oldest tasks in this state until `needed` bytes are free. Returns the bytes freed."""
         store = self._replica.store
-        finished_by = self._replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
-        # A row of the index of tasks is PREFIX ~TIME ID, with one prefix for each queue and state. The time is
-        # inverted, so the oldest task comes last and the scan runs backwards.
-        row_prefix = schema.TASK + index.series(state + index.PRUNABLE, index.ALL, queue)
-        low = row_prefix + index.inverted(finished_by)
-        id_offset = len(row_prefix) + index.TIME.size
+        cutoff_time = self._replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
         budget = store.budget()
-
         freed = 0
-        async for rows in walk(store.scan_back, low, schema.after(row_prefix), budget, TASKS_MAX):
-            sizes: dict[str, int] = {}  # the tasks to prune, by id
-            for row, _ in rows:
-                if freed >= needed:
-                    break
-                id_ = row[id_offset:].decode()
-                outcome = read_end(TaskRows(store), id_)
-                if outcome is not None and outcome.time <= finished_by and may_prune(TaskRows(store), id_, outcome):
-                    sizes[id_] = outcome.prunable_bytes
-                    freed += outcome.prunable_bytes
-                await budget.pause_if_spent()
-
+        async for ids in _oldest_ids(store, queue, state, cutoff_time, budget):
+            sizes = await _select(store, ids, needed - freed, cutoff_time, budget)
             for command in _commands(sizes):
                 await self._replica.propose_one(Op.TASK, command.SerializeToString())
+            freed += sum(sizes.values())
             if freed >= needed:
                 break
         return freed
+
+
+async def _oldest_ids(
+    store: MvccStore, queue: str, state: int, cutoff_time: int, budget: Budget
+) -> AsyncIterator[list[str]]:
+    """Yield pages of the ids of the tasks that reached this state by `cutoff_time`, oldest first.
+
+    A row of the index of tasks is PREFIX TIME ID. The time is inverted, so the scan runs backwards.
+    """
+    prunable_state = state + index.PRUNABLE  # the index lists the tasks that may be pruned under states of their own
+    prefix = schema.TASK + index.series(prunable_state, index.ALL, queue)
+    newest_row = prefix + index.inverted(cutoff_time)
+    id_offset = len(prefix) + index.TIME.size
+    async for rows in walk(store.scan_back, newest_row, schema.after(prefix), budget, TASKS_MAX):
+        yield [row[id_offset:].decode() for row, _ in rows]
+
+
+async def _select(store: MvccStore, ids: list[str], needed: int, cutoff_time: int, budget: Budget) -> dict[str, int]:
+    """Return the sizes, by id, of the first prunable tasks that together free `needed` bytes."""
+    sizes: dict[str, int] = {}
+    for id_ in ids:
+        if needed <= 0:
+            break
+        size = _prunable_bytes(TaskRows(store), id_, cutoff_time)
+        if size is not None:
+            sizes[id_] = size
+            needed -= size
+        await budget.pause_if_spent()
+    return sizes
+
+
+def _prunable_bytes(rows: TaskRows, id_: str, cutoff_time: int) -> int | None:
+    """Return the bytes that pruning a task would free, or None if it may not be pruned."""
+    task_end = read_end(rows, id_)
+    if task_end is None or task_end.time > cutoff_time:
+        return None  # the task has been deleted or retried since the index was read
+    return task_end.prunable_bytes if may_prune(rows, id_, task_end) else None
 
 
 def _commands(sizes: dict[str, int]) -> list[TaskCommand]:

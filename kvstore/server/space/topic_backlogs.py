@@ -1,4 +1,4 @@
-"""Measures the backlogs of topics: the messages that some subscription has not acknowledged, and message ids.
+"""Measures the backlogs of topics: the messages that some subscription has not acknowledged.
 
 For example, a topic has the messages 1 to 9. Its slowest consumer group has read up to 6, and still has 4 in its queue.
 The backlog is then the *unread* messages 7 to 9, plus the *queued* message 4.
@@ -7,7 +7,7 @@ A message is stored as the *event* of a put. The rows of events sort by revision
 """
 
 from collections import Counter
-from typing import NamedTuple, final
+from typing import Final, NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.topics import topic_prefix
@@ -21,12 +21,14 @@ from kvstore.mvcc.walk import walk
 from kvstore.pb.history_pb2 import Change
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
-from kvstore.server.space.tally import Tally
+from kvstore.server.space.tally import SeriesKey, Tally
 from kvstore.server.space.unread import queued
 from kvstore.state.tasks.tables.consumer_groups import message_offset
 from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
 from kvstore.state.topics.selection import may_read
+
+_AFTER_ALL_EVENTS: Final = schema.after(schema.EVENT)
 
 
 class _Offset(NamedTuple):
@@ -41,6 +43,8 @@ class _Message(NamedTuple):
 
 @final
 class TopicBacklogs:
+    """Measures the backlogs under the prefixes of quotas. It remembers sizes, so that each message is read once."""
+
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._store = replica.store
@@ -56,26 +60,41 @@ class TopicBacklogs:
         end = schema.event_from(self._store.current_revision + 1)
         await self._update_tally(prefixes, offsets, end)
 
-        # Each topic counts from the offset of its slowest subscription on.
-        sizes: Counter[bytes] = Counter()
-        first_unread: dict[tuple[bytes, bytes], bytes] = {}  # an event row, by (prefix, topic)
-        after_all_events = schema.after(schema.EVENT)
-        for (prefix, topic), series in self._tally.series.items():
-            # A quota's prefix may cover several topics, or only some keys of one topic.
-            narrower_prefix = max(prefix, topic, key=len)
-            rows = [offset.row for offset in offsets if may_read(offset.subscription, narrower_prefix)]
-            first_unread[prefix, topic] = min(rows, default=after_all_events)
-            series.drop_before(first_unread[prefix, topic])
-            sizes[prefix] += series.size
-            await budget.pause_if_spent()
+        first_unread = await self._drop_read_messages(offsets, budget)
+        unread_sizes = await self._unread_sizes(budget)
 
-        # Earlier messages count while they are in the queue of a consumer group.
         await self._update_queued([offset.subscription.name for offset in offsets], budget)
-        for row, (key, size) in self._queued.items():
-            for prefix in self._tally.covering(key):
-                is_counted_as_unread = row >= first_unread.get((prefix, topic_prefix(key)), end)
-                if not is_counted_as_unread:
-                    sizes[prefix] += size
+        queued_sizes = await self._queued_sizes(first_unread, end, budget)
+        return unread_sizes + queued_sizes
+
+    async def _drop_read_messages(self, offsets: list[_Offset], budget: Budget) -> dict[SeriesKey, bytes]:
+        """Make each series of the tally begin at the offset of its slowest subscription, and return those rows."""
+        first_unread = {}
+        for series_key, series in self._tally.series.items():
+            # A quota's prefix may cover several topics, or only some keys of one topic.
+            narrower_prefix = max(series_key.prefix, series_key.topic, key=len)
+            rows = [offset.row for offset in offsets if may_read(offset.subscription, narrower_prefix)]
+            first_unread[series_key] = min(rows, default=_AFTER_ALL_EVENTS)  # without subscribers, nothing is unread
+            series.drop_before(first_unread[series_key])
+            await budget.pause_if_spent()
+        return first_unread
+
+    async def _unread_sizes(self, budget: Budget) -> Counter[bytes]:
+        sizes: Counter[bytes] = Counter()
+        for series_key, series in self._tally.series.items():
+            sizes[series_key.prefix] += series.total_bytes
+            await budget.pause_if_spent()
+        return sizes
+
+    async def _queued_sizes(self, first_unread: dict[SeriesKey, bytes], end: bytes, budget: Budget) -> Counter[bytes]:
+        """Return the bytes of the queued messages by prefix, except those that already count as unread."""
+        sizes: Counter[bytes] = Counter()
+        for row, message in self._queued.items():
+            for prefix in self._tally.covering(message.key):
+                series_key = SeriesKey(prefix, topic_prefix(message.key))
+                unread_from = first_unread.get(series_key, end)  # a topic without a series was read up to the end
+                if row < unread_from:
+                    sizes[prefix] += message.size
             await budget.pause_if_spent()
         return sizes
 
@@ -95,7 +114,7 @@ class TopicBacklogs:
         """Count the new messages. If the prefixes or the subscriptions have changed, recount from the oldest offset."""
         ids = [offset.subscription.id for offset in offsets]
         is_outdated = prefixes != self._tally.prefixes or ids != self._tallied_subscription_ids
-        if is_outdated or not offsets:
+        if is_outdated or not offsets:  # without subscriptions, a new tally skips the messages instead of reading them
             rows = [offset.row for offset in offsets]
             self._tally = Tally(prefixes, start=min([end, *rows]))
             self._tallied_subscription_ids = ids
@@ -104,12 +123,16 @@ class TopicBacklogs:
     def _first_unread_row(self, subscription: Subscription) -> bytes:
         """Return the event row of the subscription's first unread message. Dispatched messages count as read."""
         offset = offset_of(self._store, subscription)
-        row = max(row_after(offset), schema.event_from(resume_revision(subscription, offset)))
+        # The subscription may resume later than its offset, if the revisions in between have nothing for it.
+        resume_row = schema.event_from(resume_revision(subscription, offset))
+        next_row = max(row_after(offset), resume_row)
+
         # A key whose messages are processed slowly is deferred: it has its own offset, behind that of the subscription.
-        for deferred_key in subscription.deferred:
-            row = min(row, row_after(deferred_key.place))
-        first_revision = self._store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
-        return max(row, schema.event_from(first_revision))  # pruned messages do not count
+        deferred_rows = [row_after(key.place) for key in subscription.deferred]
+        oldest_row = min([next_row, *deferred_rows])
+
+        history_start = self._store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
+        return max(oldest_row, schema.event_from(history_start))  # pruned messages do not count
 
     async def _update_queued(self, names: list[str], budget: Budget) -> None:
         """Update `_queued` from the queues of these subscriptions. Only the events of new messages are read."""
@@ -122,17 +145,20 @@ class TopicBacklogs:
                 if offset is None:  # the task is not a message
                     continue
                 row = schema.event_row(*offset)
-                if row in previous:
-                    self._queued[row] = previous[row]
-                    continue
-                event = self._store.get(row)
-                if event and not is_delete(event):
-                    self._queued[row] = _Message(event_key(event), stored_bytes(event_kv(event)))
-                    await budget.pause_if_spent()
+                message = previous.get(row) or await self._read_message(row, budget)
+                if message is not None:
+                    self._queued[row] = message
+
+    async def _read_message(self, row: bytes, budget: Budget) -> _Message | None:
+        event = self._store.get(row)
+        if not event or is_delete(event):
+            return None
+        await budget.pause_if_spent()
+        return _Message(event_key(event), stored_bytes(event_kv(event)))
 
 
 async def id_bytes(store: MvccStore, prefix: bytes, budget: Budget) -> int:
-    """Return the size of a topic's message ids, whose keys lie outside the topic's prefix.
+    """Return the size of the ids by which a topic detects duplicates. Their keys lie outside its prefix.
 
     Returns 0 if `prefix` is not exactly one topic's prefix, since any ids under it then count as ordinary keys.
     """

@@ -3,25 +3,28 @@
     delete the keys that have only such messages --> record the subscriptions' gaps --> move the start
 
 A new leader can repeat each step. The start applies at once to the readers of that one topic (`Horizon.topics`). The
-messages leave the disk after a compaction, once no wider subscription needs them (history_pruning.py).
+messages leave the disk after a compaction, once no subscription to several topics needs them (dropped_messages.py).
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple, final
+from typing import Final, NamedTuple, final
 
 from kvstore.common.topics import topic_key
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.records import last_time, newest_at, time_of
-from kvstore.mvcc.history.retention import SLACK
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
 from kvstore.server.replica import Replica
-from kvstore.server.space.history_pruning import HistoryPruner
-from kvstore.server.space.tally import Series, Tally
+from kvstore.server.space.dropped_messages import record_topic_gaps
+from kvstore.server.space.policy_horizon import time_for_age_limits
+from kvstore.server.space.tally import Tally
 from kvstore.server.space.topic_keys import TopicKeys
 from kvstore.state.command import Op
 from kvstore.state.tasks.timer_rows import MILLISECOND
+
+SAMPLES_PER_MAX_AGE: Final = 64  # so a sampled age is accurate to 1/64 of the limit
+_KEEP_ALL: Final = 0  # a start before every revision
 
 
 class _Sample(NamedTuple):
@@ -55,68 +58,77 @@ class _RevisionAges:
 
 @final
 class TopicLimiter:
-    def __init__(self, replica: Replica, history: HistoryPruner) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._history = history
         self._tally = Tally()  # the running totals of each topic's messages
         self._ages: dict[str, _RevisionAges] = {}  # by topic
 
-    async def enforce(self, topics: Sequence[TopicLimits]) -> None:
+    async def enforce(self, limits: Sequence[TopicLimits]) -> None:
         """Drop the messages that exceed their topic's limits. Raises KvError."""
-        store = self._replica.store
-        limits = {topic_key(limit.topic): limit for limit in topics}
-        await self._tally.catch_up(store)
-        await self._tally.set_topics(store, frozenset(limits))
-        self._ages = {limit.topic: self._ages.get(limit.topic, _RevisionAges()) for limit in limits.values()}
+        limits_by_prefix = {topic_key(limit.topic): limit for limit in limits}
+        await self._track_topics(limits_by_prefix)
 
         starts: dict[bytes, int] = {}  # by a topic's prefix: its new first revision
-        for prefix, limit in limits.items():
-            start = self._choose_start(self._messages_of(prefix), limit)
-            is_still_set = limit in store.history.topics  # the limit may have changed during an `await`
+        for prefix, limit in limits_by_prefix.items():
+            start = self._choose_start(prefix, limit)
+            is_still_set = limit in self._replica.store.history.topics  # the limit may have changed during an `await`
             if is_still_set and self._frees_space(prefix, start):
-                keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
-                await keys.delete_all(since=store.horizon.topics.get(prefix, 0))
+                await self._delete_old_keys(prefix, start)
                 starts[prefix] = start
 
         if starts:
-            horizon = Horizon(topics=starts)
-            await self._history.subscriptions.record_topic_gaps(horizon)
-            command = HistoryCommand(forget_by_key=horizon.encode())
-            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
-        for prefix, start in starts.items():
-            self._messages_of(prefix).drop_before(schema.event_from(start))
+            await record_topic_gaps(self._replica, Horizon(topics=starts))
+            await self._move_starts(starts)
 
-    def _messages_of(self, prefix: bytes) -> Series:
-        """Return a topic's running totals. The tally's key is (counted prefix, topic), which are the same here."""
-        return self._tally.series[prefix, prefix]
+    async def _track_topics(self, limits_by_prefix: dict[bytes, TopicLimits]) -> None:
+        """Count the new messages, and keep totals and ages for exactly these topics."""
+        await self._tally.catch_up(self._replica.store)
+        await self._tally.set_topics(self._replica.store, frozenset(limits_by_prefix))
+        names = [limit.topic for limit in limits_by_prefix.values()]
+        self._ages = {name: self._ages.get(name, _RevisionAges()) for name in names}
+
+    async def _delete_old_keys(self, prefix: bytes, start: int) -> None:
+        keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
+        await keys.delete_all(since=self._replica.store.horizon.topics.get(prefix, _KEEP_ALL))
+
+    async def _move_starts(self, starts: dict[bytes, int]) -> None:
+        new_horizon = Horizon(topics=starts)
+        command = HistoryCommand(forget_by_key=new_horizon.encode())  # raises the store's horizon to the new one
+        await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+        for prefix, start in starts.items():
+            self._tally.of_topic(prefix).drop_before(schema.event_from(start))
 
     def _frees_space(self, prefix: bytes, start: int) -> bool:
         """Whether moving the topic's start to this revision would drop anything."""
-        series = self._messages_of(prefix)
+        series = self._tally.of_topic(prefix)
         current_start = self._replica.store.horizon.highest(prefix, schema.after(prefix))
         # A deleted key's last value is pruned only after the topic's start has moved past the deletion.
         passes_deletion = current_start < series.last_deletion < start
         return passes_deletion or series.has_before(schema.event_from(start))
 
-    def _choose_start(self, series: Series, limit: TopicLimits) -> int:
-        """Return the revision at which the topic should begin, or 0 if no limit is reached. Updates the samples."""
-        store = self._replica.store
-        start = series.first_to_keep(limit.max_messages, limit.max_bytes)
+    def _choose_start(self, prefix: bytes, limit: TopicLimits) -> int:
+        """Return the revision at which the topic should begin, by the strictest of its limits."""
+        by_size = self._tally.of_topic(prefix).first_to_keep(limit.max_messages, limit.max_bytes)
         if not limit.max_age_ms:
-            return start
+            return by_size
 
         max_age = limit.max_age_ms * MILLISECOND
-        cutoff_time = self._history.time_for_age_limits() - max_age
-        expired_by_history = newest_at(store, cutoff_time)
-        written_at = time_of(store, expired_by_history)
-        has_time = written_at > 0  # changes restored from a snapshot file have none
-        if has_time and written_at <= cutoff_time:
-            start = max(start, expired_by_history + 1)
+        cutoff_time = time_for_age_limits(self._replica) - max_age
+        by_history = self._start_by_history(cutoff_time)
+        by_samples = self._advance_samples(self._ages[limit.topic], max_age, cutoff_time)
+        return max(by_size, by_history, by_samples)
 
-        ages = self._ages[limit.topic]
-        interval = max_age // SLACK  # about SLACK samples cover the maximum age
-        ages.add(_Sample(last_time(store), store.current_revision), interval)
-        expired_by_samples = ages.pop_until(cutoff_time)
-        if expired_by_samples is not None:
-            start = max(start, expired_by_samples + 1)
-        return start
+    def _start_by_history(self, cutoff_time: int) -> int:
+        """Return the first revision after `cutoff_time`, according to the times in the history."""
+        store = self._replica.store
+        newest_expired = newest_at(store, cutoff_time)
+        written_at = time_of(store, newest_expired)
+        has_time = written_at > 0  # changes restored from a snapshot file have none
+        return newest_expired + 1 if has_time and written_at <= cutoff_time else _KEEP_ALL
+
+    def _advance_samples(self, ages: _RevisionAges, max_age: int, cutoff_time: int) -> int:
+        """Take a new sample, drop the expired ones, and return the first revision after those."""
+        store = self._replica.store
+        ages.add(_Sample(last_time(store), store.current_revision), interval=max_age // SAMPLES_PER_MAX_AGE)
+        newest_expired = ages.pop_until(cutoff_time)
+        return _KEEP_ALL if newest_expired is None else newest_expired + 1

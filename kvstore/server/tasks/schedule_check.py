@@ -17,7 +17,7 @@ from kvstore.pb.command_pb2 import ScheduleTime, TimeCommand
 from kvstore.pb.tasks_pb2 import TaskSchedule
 from kvstore.server.replica import Replica
 from kvstore.server.tasks.cron import next_time
-from kvstore.server.tasks.timers import CALENDAR_SECONDS, POLL_SECONDS
+from kvstore.server.tasks.timers import POLL_SECONDS, SCHEDULE_BUDGET_SECONDS
 from kvstore.state.command import Op
 from kvstore.state.tasks.tables.schedules import list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND
@@ -50,7 +50,7 @@ async def run(replica: Replica) -> None:
 async def check_schedules(replica: Replica) -> None:
     """Correct the timer of each schedule whose next run time is wrong. Raises KvError."""
     last_name = ""  # sorts before every name
-    pause_at = replica.now() + CALENDAR_SECONDS
+    pause_at = replica.now() + SCHEDULE_BUDGET_SECONDS
     while replica.leads:
         page = list_schedules(replica.store, last_name, count=1)
         if not page:
@@ -65,10 +65,10 @@ async def check_schedules(replica: Replica) -> None:
             moved = ScheduleTime(name=schedule.name, timer=schedule.timer, next_ms=next_ms)
             await replica.propose_one(Op.TIME, TimeCommand(move_schedule=moved).SerializeToString())
             log.info("corrected the next run time of a schedule", schedule=schedule.name)
-            pause_at = replica.now() + CALENDAR_SECONDS
+            pause_at = replica.now() + SCHEDULE_BUDGET_SECONDS
         elif replica.now() >= pause_at:  # cron expressions are slow to evaluate, so let other work run
             await asyncio.sleep(POLL_SECONDS)
-            pause_at = replica.now() + CALENDAR_SECONDS
+            pause_at = replica.now() + SCHEDULE_BUDGET_SECONDS
 
 
 def _right_time(schedule: TaskSchedule, now_ms: int, offset_ms: int) -> int:

@@ -35,7 +35,7 @@ async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_
             behind.maintenance.HashKV(pb.HashKVRequest(revision=revision)),
             behind.stub_lease.LeaseLeases(pb.LeaseLeasesRequest()),
         )
-        await until(lambda: calls.done() or behind.server.reads._callers >= 3, "the calls wait")
+        await until(lambda: calls.done() or behind.server.reads._caller_count >= 3, "the calls wait")
         deliver()
         file, hashed, listed = await calls
         assert b"acknowledged-key" in file
@@ -71,7 +71,7 @@ async def test_follower_acknowledges_an_auth_change_only_after_asking_the_leader
         send = follower.server.transport.send
         transport.send = lambda messages: send([one for one in messages if not isinstance(one, ReadIndex)])
         call = asyncio.ensure_future(AuthStub(follower._channel).RoleAdd(pb.AuthRoleAddRequest(name="r")))
-        await until(lambda: "r" in follower.server.auth.table.roles and follower.server.reads._callers, "it waits")
+        await until(lambda: "r" in follower.server.auth.table.roles and follower.server.reads._caller_count, "it waits")
         assert not call.done()
         transport.send = send
         await call

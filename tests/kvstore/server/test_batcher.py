@@ -11,8 +11,8 @@ from kvstore.common.histogram import Histogram
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server.requests import batcher as batching
-from kvstore.server.requests.batcher import Batcher
+from kvstore.server.requests import forwarded_requests, own_requests
+from kvstore.server.requests.batcher import Batcher, MemberState
 from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Proposal
 from kvstore.state.applier import AppliedResult, Result
@@ -53,20 +53,17 @@ class World:
         self.time = 100
         self.round_trip = 0.0
         self.caller = Caller()
-        self.batcher = Batcher(
-            ME,
-            BOOT,
-            request_bytes_max=request_bytes_max,
-            timeout=7.0,
+        own = own_requests.OwnRequests(ME, BOOT, request_bytes_max, 7.0, lambda since: errors.TIMEOUT)
+        forwarded = forwarded_requests.ForwardedRequests(request_bytes_max)
+        member = MemberState(
             now=lambda: self.now,
             term=lambda: self.term,
             unapplied=lambda: self.unapplied,
             stamp=self._stamp,
             knows_time=lambda: True,
-            timeout_error=lambda since: errors.TIMEOUT,
-            linger=BatchLinger(self._later, self._wake),
             round_trip=lambda: self.round_trip,
         )
+        self.batcher = Batcher(own, forwarded, member, BatchLinger(self._later, self._wake))
         self.wait_is_over: Callable[[], None] | None = None  # the callback of the newest timer
         self.woken = 0
 
@@ -123,7 +120,7 @@ def test_results_are_matched_by_sequence_number_and_delivered_once(world: World)
     ok = AppliedResult(2, b"")
     world.batcher.results([(2, ok), (1, errors.KEY_NOT_FOUND), (2, ok), (99, ok)])
     assert world.caller.answers == {b"b": ok, b"a": errors.KEY_NOT_FOUND}
-    assert world.batcher.waiting == 0
+    assert world.batcher.own.waiting == 0
 
 
 def test_entries_are_split_at_the_size_limit_and_a_larger_request_gets_its_own() -> None:
@@ -145,7 +142,7 @@ def test_oversized_request_is_rejected_without_using_a_sequence_number(world: Wo
 def test_too_many_requests_are_refused_before_anything_is_proposed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batching, "WAITING_REQUESTS_MAX", 2)
+    monkeypatch.setattr(own_requests, "WAITING_REQUESTS_MAX", 2)
     world.add(b"a", b"b", b"c")
     assert world.caller.answers == {b"c": errors.TOO_MANY_REQUESTS}
     assert keys(world.take()) == [b"a", b"b"]
@@ -154,7 +151,7 @@ def test_too_many_requests_are_refused_before_anything_is_proposed(
 
 
 def test_queued_bytes_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batching, "WAITING_BYTES_MAX", 10)
+    monkeypatch.setattr(own_requests, "WAITING_BYTES_MAX", 10)
     world.add(b"a", b"b")
     assert world.caller.answers == {b"b": errors.TOO_MANY_REQUESTS}
     world.take()
@@ -178,14 +175,14 @@ def test_requests_returned_by_raft_are_resent_first_and_in_order(world: World) -
     world.batcher.returned(data, NotLeader("lost it"))
     world.term = 2
     assert keys(world.take(leading=False)) == [b"a", b"b", b"c"]
-    world.batcher.applied(2)  # the requests were last sent in term 2, so they do not fail with term 1
+    world.batcher.own.fail_older_terms(2)  # the requests were last sent in term 2, so they do not fail with term 1
     assert world.caller.answers == {}
 
 
 def test_requests_returned_by_raft_survive_a_term_change(world: World) -> None:
     world.add(b"a")
     world.batcher.returned(world.batcher.take(LIMIT, True), NotLeader("lost it"))
-    world.batcher.applied(2)
+    world.batcher.own.fail_older_terms(2)
     assert world.caller.answers == {}
     assert keys(world.take()) == [b"a"]
 
@@ -336,7 +333,7 @@ def test_invalid_forward_is_dropped(world: World, data: bytes) -> None:
 
 
 def test_number_of_queued_forwarded_requests_is_limited(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batching, "FORWARDED_REQUESTS_MAX", 2)
+    monkeypatch.setattr(forwarded_requests, "FORWARDED_REQUESTS_MAX", 2)
     world.batcher.receive(OTHER, [forwarded(1, 2, 3)])
     assert keys(world.take()) == [b"f1", b"f2"]
 
@@ -352,9 +349,9 @@ def test_former_leader_drops_forwarded_requests_instead_of_passing_them_on(world
 def test_request_times_out_at_its_deadline_and_a_late_result_is_ignored(world: World) -> None:
     world.add(b"a", now=10.1)
     world.take()
-    world.batcher.expire(17.05)
+    world.batcher.own.expire(17.05)
     assert world.caller.answers == {}
-    world.batcher.expire(17.35)
+    world.batcher.own.expire(17.35)
     assert world.caller.answers == {b"a": errors.TIMEOUT}
     world.batcher.results([(1, AppliedResult(2, b""))])
 
@@ -362,7 +359,7 @@ def test_request_times_out_at_its_deadline_and_a_late_result_is_ignored(world: W
 def test_a_request_that_timed_out_in_the_queue_is_never_proposed(world: World) -> None:
     world.batcher.add([world.caller.put(b"a")], 0.0)
     world.batcher.add([world.caller.put(b"b")], 1.0)
-    world.batcher.expire(7.5)
+    world.batcher.own.expire(7.5)
     assert world.caller.answers == {b"a": errors.TIMEOUT}
     assert keys(world.take()) == [b"b"]
 
@@ -373,9 +370,9 @@ def test_requests_of_an_older_term_fail_once_an_entry_of_a_newer_term_is_applied
     world.add(b"waiting")
     world.term = 2
     world.add(b"new")
-    world.batcher.applied(1)
+    world.batcher.own.fail_older_terms(1)
     assert world.caller.answers == {}
-    world.batcher.applied(2)
+    world.batcher.own.fail_older_terms(2)
     assert world.caller.answers == {b"old": errors.LEADER_CHANGED}
     assert keys(world.take()) == [b"waiting", b"new"]
 
@@ -393,7 +390,7 @@ def test_follower_sends_only_its_recent_unanswered_requests_again_in_a_new_term(
     assert keys(second) == [b"lost", b"waiting"]
     assert second.requests[0] == first.requests[2]
     assert world.take(leading) is None
-    world.batcher.applied(2)
+    world.batcher.own.fail_older_terms(2)
     assert set(world.caller.answers) == {b"old", b"answered"}
 
 
@@ -412,9 +409,9 @@ def test_requests_covered_by_a_snapshot_time_out_and_the_others_keep_waiting(wor
     world.add(b"c")
     world.take(leading=False)
     world.add(b"waiting")
-    world.batcher.fail_skipped((BOOT - 1, 9))
+    world.batcher.own.fail_skipped((BOOT - 1, 9))
     assert world.caller.answers == {}
-    world.batcher.fail_skipped((BOOT, 2))
+    world.batcher.own.fail_skipped((BOOT, 2))
     assert world.caller.answers == {b"a": errors.TIMEOUT, b"b": errors.TIMEOUT}
     world.batcher.results([(3, errors.LEADER_CHANGED)])
     assert world.caller.answers[b"c"] == errors.LEADER_CHANGED
@@ -425,7 +422,7 @@ def test_stop_fails_pending_and_new_requests(world: World) -> None:
     world.add(b"a")
     world.take()
     world.add(b"b")
-    world.batcher.stop()
+    world.batcher.own.stop()
     world.add(b"c")
     assert world.caller.answers == dict.fromkeys((b"a", b"b", b"c"), errors.STOPPED)
 
@@ -449,6 +446,6 @@ def test_latency_is_recorded_once_for_requests_that_were_added_together(
     world.take()
     world.batcher.results([(sequence, AppliedResult(2, b"")) for sequence in (1, 2, 3, 4)])
     assert measured == [(9.0, 3), (9.0, 1)]
-    world.batcher.expire(7.25)
+    world.batcher.own.expire(7.25)
     assert measured[2:] == [(10.0, 1)]
     assert world.caller.answers[b"e"] == errors.TIMEOUT

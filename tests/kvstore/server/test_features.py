@@ -90,7 +90,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
     live: Live, all_restart: bool
 ) -> None:
     def hold_first_entry(server: KvServer) -> None:
-        server._batcher.first_request = lambda: None
+        server._batcher.poll_level_request = lambda: None
 
     for member in live.members.values():
         member.prepare = hold_first_entry
@@ -104,7 +104,7 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
             await member.stop()
             member.prepare = lambda _: None
         else:
-            member.server._batcher.first_request = member.server.features.first_level.poll_request
+            member.server._batcher.poll_level_request = member.server.features.first_level.poll_request
     if all_restart:
         await start(*others)
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")

@@ -16,7 +16,7 @@ from kvstore.pb import history_pb2, peer_pb2, tasks_pb2, v3election_pb2, v3lock_
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
 from kvstore.rpc.server.local import Origin
-from kvstore.server import user_quotas
+from kvstore.server import open_streams
 from kvstore.server.maintenance import leftovers, local_erasure
 from kvstore.services import downloads
 from tests.kvstore.server.erasing_support import SECRET, finished
@@ -168,8 +168,8 @@ async def test_events_queued_for_a_stalled_follow_stream_count_towards_the_memor
 
 
 async def test_one_client_cannot_take_all_stream_slots(member: LiveMember, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(user_quotas.SLOTS_BY_METHOD, DIFF, (2, 3))
-    monkeypatch.setattr(user_quotas, "SLOTS", (2, 3))
+    monkeypatch.setitem(open_streams.SLOTS_BY_METHOD, DIFF, open_streams.SlotLimits(2, 3))
+    monkeypatch.setattr(open_streams, "SLOTS", open_streams.SlotLimits(2, 3))
     async with AsyncExitStack() as stack, Client(member.url) as client:
         for method, request in {one[0]: one[1] for one in STREAMS if "History" in one[0] or "KV" in one[0]}.items():
             first = await stall(stack, member, method, request, 1, "greedy")

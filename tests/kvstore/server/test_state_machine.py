@@ -58,16 +58,16 @@ async def started(**bounds: int) -> tuple[Housekeeper, Any, FakeNode, asyncio.Ta
     store = FakeStore()
     node = FakeNode()
     housekeeper = Housekeeper(store, FakeCompactor(), **bounds)  # type: ignore[arg-type]
-    task = asyncio.create_task(housekeeper.run(node.compact))
+    task = asyncio.create_task(housekeeper.run_flushes(node.compact))
     return housekeeper, store, node, task
 
 
 async def test_log_is_compacted_only_up_to_the_index_of_a_finished_flush() -> None:
     housekeeper, store, node, task = await started(entries_max=3)
-    housekeeper.applied(entries(2), 0)
+    housekeeper.note_applied(entries(2), 0)
     await settle()
     assert store.flushing == []
-    housekeeper.applied(entries(1), 0)
+    housekeeper.note_applied(entries(1), 0)
     await settle()
     assert len(store.flushing) == 1
     assert node.compacted == []
@@ -79,9 +79,9 @@ async def test_log_is_compacted_only_up_to_the_index_of_a_finished_flush() -> No
 
 async def test_applied_bytes_trigger_a_flush_even_if_they_arrive_during_the_previous_flush() -> None:
     housekeeper, store, _, task = await started(entries_max=1000, bytes_max=100)
-    housekeeper.applied(entries(1, 100), 0)
+    housekeeper.note_applied(entries(1, 100), 0)
     await settle()
-    housekeeper.applied(entries(1, 100), 0)
+    housekeeper.note_applied(entries(1, 100), 0)
     store.flushing[0].set_result(1)
     await settle()
     assert len(store.flushing) == 2
@@ -91,10 +91,10 @@ async def test_applied_bytes_trigger_a_flush_even_if_they_arrive_during_the_prev
 async def test_time_spent_applying_entries_triggers_a_flush() -> None:
     """This limits the restart time after a crash, since the unflushed entries must be applied again."""
     housekeeper, store, _, task = await started(entries_max=1000)
-    housekeeper.applied(entries(1), 3.0)
+    housekeeper.note_applied(entries(1), 3.0)
     await settle()
     assert store.flushing == []
-    housekeeper.applied(entries(1), 3.0)
+    housekeeper.note_applied(entries(1), 3.0)
     await settle()
     assert len(store.flushing) == 1
     task.cancel()
@@ -105,18 +105,18 @@ async def test_waiting_for_cpu_time_does_not_count_towards_a_flush() -> None:
     now = Mock(side_effect=[0.0, 10.0])
     cpu_clock = Mock(side_effect=[0, 10**9])
     await Machine(AsyncMock(), housekeeper, Mock(), now, cpu_clock).apply([])
-    housekeeper.applied.assert_called_once_with([], 1.0)
+    housekeeper.note_applied.assert_called_once_with([], 1.0)
 
 
 async def test_compacted_revisions_are_removed_in_the_background() -> None:
     compactor = FakeCompactor()
     housekeeper = Housekeeper(FakeStore(), compactor, 10)  # type: ignore[arg-type]
-    task = asyncio.create_task(housekeeper.run_compaction())
-    housekeeper.visible()
+    task = asyncio.create_task(housekeeper.run_deletions())
+    housekeeper.wake_deletion_if_pending()
     await settle()
     assert compactor.runs == 0
     compactor.pending = True
-    housekeeper.visible()
+    housekeeper.wake_deletion_if_pending()
     await settle()
     assert compactor.runs == 1
     task.cancel()
@@ -128,7 +128,7 @@ async def test_members_stagger_their_flushes_but_flush_equally_often() -> None:
         housekeeper, store, _, task = await started(entries_max=1000)
         housekeeper.stagger(member, list(flushes))
         for mib in range(1, 130):
-            housekeeper.applied([Entry(mib, 1, bytes(1 << 20))], 0)
+            housekeeper.note_applied([Entry(mib, 1, bytes(1 << 20))], 0)
             await settle()
             if len(store.flushing) > len(found):
                 found.append(mib)

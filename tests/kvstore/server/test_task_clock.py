@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskSchedule
-from kvstore.server.tasks import cron, timers
+from kvstore.server.tasks import cron, schedule_runs, timers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 
@@ -24,7 +24,7 @@ class Rig:
 
     async def poll(self) -> None:
         self.clock._poll()
-        while self.clock._proposing:
+        while self.clock._is_busy:
             await asyncio.sleep(0)
 
     async def store(self, name: str, **fields: object) -> None:
@@ -136,10 +136,10 @@ async def test_time_spent_on_cron_calculations_per_poll_is_limited(rig: Rig, mon
         if after_ms == schedule.next_ms:  # the check for missed runs
             return after_ms + 60_000
         computed.append(schedule.name)
-        rig.server.clock += timers.CALENDAR_SECONDS * 0.6
+        rig.server.clock += timers.SCHEDULE_BUDGET_SECONDS * 0.6
         return after_ms + 3_600_000
 
-    monkeypatch.setattr(timers, "next_time", slow)
+    monkeypatch.setattr(schedule_runs, "next_time", slow)
     for name in "abcdefg":
         await rig.store(name, cron="* * * * *", next_ms=60_000)
     rig.clock._poll()

@@ -195,7 +195,7 @@ class FakeServer:
 
     def propose(self, proposals: list[Proposal]) -> None:
         proposals = proposals if self.features.has_level else self.features.hold_back(proposals)
-        proposals = self.reserve.admit(proposals) if self.reserve.is_near else proposals
+        proposals = self.reserve.admit(proposals) if self.reserve.may_refuse else proposals
         self.proposed += proposals
         for proposal in proposals:
             if self.write_error is not None:

@@ -449,7 +449,7 @@ class _LogHandler(logging.Handler):
 def _waiting(member: Member) -> int:
     server = member.server
     assert server is not None
-    return server._batcher.waiting + server.reads._callers
+    return server.waiting_requests + server.reads._caller_count
 
 
 def _where(error: BaseException | None) -> str:

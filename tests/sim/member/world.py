@@ -84,7 +84,7 @@ class World(Environment):
         """Hook into a member's server, to check invariants and set coverage marks."""
         machine = server.node._state_machine
         apply = machine.apply
-        applied = server.applied
+        applied = server._sinks.applied
 
         async def observed_apply(entries: list[Entry]) -> None:
             for entry in entries:
@@ -131,7 +131,7 @@ class World(Environment):
 
         server.node.depute(observed_depute)
         machine.apply = observed_apply  # type: ignore[method-assign]
-        server.applied = observed_applied  # type: ignore[method-assign]
+        server._sinks.applied = observed_applied  # type: ignore[method-assign]
         server.node.on_change.append(lambda status: self._changed(member, status))
         if member.boots > 1 and server.store.applied_index < max(self.log, default=0):
             self.mark("replayed")

@@ -159,8 +159,8 @@ async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path
         await keys.delete_oldest(size)
         assert [kv.value for kv in (await client.get("kvstore/topics/", prefix=True)).kvs] == [b"second"]
         due = Horizon.of([(b"", (await client.put("later", "")).header.revision)])
-        assert await server.history.subscriptions.prepare(due, Horizon()) == due
-        await server.history.subscriptions.prepare(due, due)
+        assert await server.history.holds.limit_pruning(due, Horizon()) == due
+        await server.history.holds.limit_pruning(due, due)
         assert [source.gaps for source in server.tasks.ledger.subscriptions.values()] == [0]
 
 

@@ -3,9 +3,10 @@
 import pytest
 
 from kvstore.pb.history_pb2 import HistoryBudget
-from kvstore.server.space.retention import Policies, QueueUsage, Usage, plan
+from kvstore.server.space.retention import Policies, Usage, plan
+from kvstore.server.space.task_cuts import QueueUsage
 
-DEFAULT = Policies(store_bytes=1600, history=HistoryBudget())
+DEFAULT = Policies(store_quota_bytes=1600, history=HistoryBudget())
 
 
 def queue(name, prunable_bytes, *prefixes):
@@ -34,12 +35,12 @@ def test_only_a_large_tenant_gives_up_its_slack():
 
 def test_nothing_is_deleted_without_a_policy():
     usage = Usage(live_bytes=10**12, old_bytes=10**12, has_alarm=True, queues=[queue("q", 10**9, b"q")])
-    deletions = plan(usage, Policies(store_bytes=0, history=HistoryBudget()))
+    deletions = plan(usage, Policies(store_quota_bytes=0, history=HistoryBudget()))
     assert (deletions.old_bytes_kept, deletions.task_bytes, deletions.topic_key_bytes) == (None, {}, 0)
 
 
 def test_what_an_inner_limit_prunes_counts_for_the_limit_around_it():
     queues = [queue("a", 300, b"", b"a"), queue("b", 500, b"")]
     usage = Usage(live_bytes=800, queues=queues, finished_bytes={b"": 800, b"a": 300})
-    policies = Policies(store_bytes=0, history=HistoryBudget(), finished_bytes={b"": 550, b"a": 100})
+    policies = Policies(store_quota_bytes=0, history=HistoryBudget(), max_finished_bytes={b"": 550, b"a": 100})
     assert plan(usage, policies).task_bytes == {"a": 200, "b": 50}

@@ -10,7 +10,7 @@ from kvstore.common import levels
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.space import task_pruning
-from kvstore.server.space.retention import shares
+from kvstore.server.space.task_cuts import cut_largest_first
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
@@ -20,7 +20,7 @@ from tests.support.waiting import until
     [(-5, {}), (0, {}), (30, {"a": 30}), (80, {"a": 70, "b": 10}), (1000, {"a": 100, "b": 40, "c": 5})],
 )
 def test_the_largest_tenants_are_cut_down_to_a_common_size(needed, expected):
-    assert shares({"a": 100, "b": 40, "c": 5}, needed) == expected
+    assert cut_largest_first({"a": 100, "b": 40, "c": 5}, needed) == expected
 
 
 async def test_a_full_store_prunes_the_largest_tenant_and_remembers_its_ids(monkeypatch):

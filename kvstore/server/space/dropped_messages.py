@@ -1,0 +1,101 @@
+"""What the limits of topics mean for subscriptions, and when the messages beyond a limit can leave the disk.
+
+A limit first *drops* old messages by moving the topic's start, which hides them from the subscriptions to that one
+topic. A subscription to several topics has a single offset and cannot skip the messages of just one, so the messages
+are *pruned* only once it has read them. For example, if a topic starts at 900 and such a subscription needs 700, the
+topic is pruned up to 700.
+
+A `Horizon` gives each key range and topic the revision at which its history begins. Revision 0 keeps everything.
+"""
+
+from collections.abc import Iterator
+
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.server.replica import Replica
+from kvstore.server.space.subscription_checks import record_checks
+from kvstore.server.space.subscription_progress import first_kept_revision, read_progress
+from kvstore.state.command import Op
+from kvstore.state.tasks.tables.consumer_groups import next_revision
+from kvstore.state.topics.offsets import unregistered
+from kvstore.state.topics.selection import may_read
+
+
+async def record_topic_gaps(replica: Replica, topic_starts: Horizon) -> None:
+    """Record in the log what subscriptions lose if topics get these starts. Raises KvError."""
+    new_horizon = topic_starts.raised(replica.store.horizon)  # the later of the two, for each key
+    queues = []
+    for queue, subscription in replica.tasks.ledger.subscriptions.items():
+        reads_only_a_limited_topic = first_kept_revision(topic_starts, subscription) > 0
+        if reads_only_a_limited_topic:
+            queues.append(queue)
+    progresses = await read_progress(replica, queues, new_horizon, lookahead=1)  # search the new start itself too
+    await record_checks(replica, progresses, new_horizon, target=new_horizon)
+
+
+async def prune_dropped_messages(replica: Replica) -> None:
+    """Prune the dropped messages that no subscription needs. Raises KvError."""
+    revisions_by_topic = await _prunable_topics(replica)
+    if revisions_by_topic:
+        keep_other_keys = {b"": 0}
+        horizon = Horizon.of_prefixes(keep_other_keys | revisions_by_topic)
+        command = HistoryCommand(prune_dropped=horizon.encode())
+        await replica.propose_one(Op.HISTORY, command.SerializeToString())
+
+
+async def _prunable_topics(replica: Replica) -> dict[bytes, int]:
+    """Return the topics that can be pruned, each with the revision up to which it can."""
+    store = replica.store
+    dropped = _still_to_prune(store, store.horizon.topics, revision_max=store.compact_revision)
+    if not dropped:
+        return {}
+
+    # Older clients store only an offset, without a subscription, and may read any topic.
+    bare_offsets = await unregistered(store, replica.tasks.ledger)
+    unneeded = await _spare_subscriptions(replica, dropped)
+    bare_revisions = [next_revision(offset.place) for offset in bare_offsets]
+    needed_revisions = [revision for revision in bare_revisions if revision >= store.first_revision]
+    return _still_to_prune(store, unneeded, revision_max=min([store.compact_revision, *needed_revisions]))
+
+
+def _still_to_prune(store: MvccStore, prune_to: dict[bytes, int], revision_max: int) -> dict[bytes, int]:
+    """Cap each topic's revision at `revision_max`, and leave out the topics that are already pruned that far."""
+    capped = {topic: min(revision, revision_max) for topic, revision in prune_to.items()}
+    return {topic: revision for topic, revision in capped.items() if revision > store.pruned.at(topic)}
+
+
+async def _spare_subscriptions(replica: Replica, dropped: dict[bytes, int]) -> dict[bytes, int]:
+    """Return each topic's revision, lowered to the first revision that any of its subscriptions needs."""
+    prune_to = dict(dropped)
+    budget = replica.store.background_budget()
+    for subscription in _all_subscriptions(replica):
+        topics = [topic for topic in prune_to if may_read(subscription, topic)]
+        first_needed = await _first_needed(replica, subscription) if topics else None
+        if first_needed is not None:
+            for topic in topics:
+                prune_to[topic] = min(prune_to[topic], first_needed)
+        await budget.pause_if_spent()
+    return prune_to
+
+
+async def _first_needed(replica: Replica, subscription: Subscription) -> int | None:
+    """Return the oldest revision that the subscription needs, or None if it has been deleted."""
+    queue = SUBSCRIPTION_QUEUE + subscription.name
+    progresses = await read_progress(replica, [queue], Horizon(), lookahead=0)  # an empty target searches no history
+    return progresses[0].first_needed if progresses else None
+
+
+def _all_subscriptions(replica: Replica) -> Iterator[Subscription]:
+    """Yield each subscription, including those that are created, or get a new id by a seek, during the iteration."""
+    seen: set[tuple[str, int]] = set()
+    while True:
+        current = replica.tasks.ledger.subscriptions.values()
+        remaining = [subscription for subscription in current if (subscription.name, subscription.id) not in seen]
+        if not remaining:
+            return
+        for subscription in remaining:
+            seen.add((subscription.name, subscription.id))
+            yield subscription

@@ -1,0 +1,86 @@
+"""Works out how far the retention policy (a `HistoryBudget`) wants to prune the history, ignoring subscriptions.
+
+The result is a *horizon*, which gives each key range the revision at which its history begins. For example, a policy
+keeps 1 GB, but only one day under logs/. Then logs/ is pruned by age first, and all keys are pruned only as far as the
+rest still exceeds 1 GB. `a.raised(b)` has the later of two horizons' revisions for each key.
+"""
+
+from typing import final
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.horizon import Horizon
+from kvstore.mvcc.history.hot_counters import SPARED_PARTS, counter_horizon
+from kvstore.mvcc.history.retention import due_horizon, due_revision
+from kvstore.mvcc.history.size import HistorySize
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.server.replica import Replica
+
+
+def time_for_age_limits(replica: Replica) -> int:
+    """Return the time against which age limits are checked.
+
+    Pruning cannot be undone, so this is the earlier of the cluster time and the agreed time (members/clocks.py).
+    """
+    return min(replica.agreed_time(), replica.log_time() - read_offset(replica.store))
+
+
+@final
+class HorizonFinder:
+    def __init__(self, store: MvccStore) -> None:
+        self._store = store
+        # The history's size is normally the number of bytes written. That overstates it once some keys are pruned
+        # further than others, and only then is it measured.
+        self.measured_size: HistorySize | None = None
+
+    async def find(self, policy: HistoryBudget, now: int) -> Horizon:
+        """Return how far the policy wants to prune.
+
+        Some keys are pruned further than the rest: prefixes with their own age limit, and counters whose increments
+        fill the history. They are considered first, because the space that they free need not come from other keys.
+        """
+        store = self._store
+        for_prefixes = due_horizon(store, policy, now) if policy.prefixes else Horizon()
+        for_counters = counter_horizon(store, policy.bytes)
+        for_some_keys = for_prefixes.raised(for_counters)
+        await self.measure(for_some_keys.raised(store.pruned))  # what is already pruned takes no space either
+
+        revision = self._revision_for_all_keys(policy, now, prunes_counters=for_counters.highest() > 0)
+        return for_some_keys.raised(Horizon(revisions=(revision,)))
+
+    async def measure(self, horizon: Horizon) -> None:
+        """Measure the history that would remain after pruning to the revisions in `horizon`.
+
+        Nothing is measured if all keys are pruned to the same revision, or below LEVEL_TRANSACTIONS. At those levels,
+        pruning does not delete history records, so pruned changes still count towards the size.
+        """
+        store = self._store
+        size = None
+        differs_by_key = len(horizon.keys) > 1
+        if differs_by_key and store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            size = self.measured_size or HistorySize(store)
+            await size.measure(horizon)
+        self.measured_size = size
+
+    def _revision_for_all_keys(self, policy: HistoryBudget, now: int, *, prunes_counters: bool) -> int:
+        """Return the revision up to which the policy's limits on size and age prune every key."""
+        if self.measured_size is None or not policy.bytes:
+            return due_revision(self._store, policy, now)
+
+        # The increments of counters get a fraction of the limit on top, so that they do not push out other history.
+        margin = policy.bytes // SPARED_PARTS if prunes_counters else 0
+        by_size = self._revision_by_size(self.measured_size, policy.bytes, margin, now)
+        return max(by_size, self._revision_by_age(policy, now))
+
+    def _revision_by_size(self, measured_size: HistorySize, limit: int, margin: int, now: int) -> int:
+        """Both the written bytes and the measured size may be too high, so use the one that prunes less."""
+        by_written_bytes = due_revision(self._store, HistoryBudget(bytes=limit), now)
+        by_measured_size = measured_size.due_revision(limit + margin)
+        return min(by_written_bytes, by_measured_size)
+
+    def _revision_by_age(self, policy: HistoryBudget, now: int) -> int:
+        age_limits = HistoryBudget()
+        age_limits.CopyFrom(policy)
+        age_limits.ClearField("bytes")
+        return due_revision(self._store, age_limits, now)
