@@ -14,8 +14,8 @@ import structlog
 from kvstore.errors import KvError, quota_exceeded
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.quota_pb2 import UserQuota
-from kvstore.rpc.server.gate import Rules
 from kvstore.rpc.server.rate_limits import Limit, RateLimiter, Sender
+from kvstore.rpc.server.rules import Rules
 from kvstore.server.auth import Auth
 from kvstore.server.open_streams import Client, OpenWatches, StreamSlots
 from kvstore.state.quota_commands import EVERYONE
