@@ -83,7 +83,7 @@ class CallAdmission:
 
         limiter = gate.rules.limiter
         if limiter is not None and not is_inner:
-            calls = limiter.admit(gate.method, calls, proceed=self._deliver_within_rate)
+            calls = limiter.admit(gate.method, calls, self._deliver_within_rate)
             if not calls:
                 return
         self._deliver_within_rate(calls)

@@ -137,6 +137,9 @@ class Unlimited:
         self.methods += [method] * len(calls)
         return calls
 
+    async def admit_or_raise(self, method: str, *_: Any) -> None:
+        self.methods.append(method)
+
 
 @pytest.mark.parametrize(("keys", "values"), [(0, 0), (2, 1), (101, 101)])
 async def test_lists_of_a_wrong_length_are_refused(member: RunningMember, keys: int, values: int) -> None:

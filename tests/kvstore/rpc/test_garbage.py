@@ -1,32 +1,33 @@
 """Calls leave no work for the garbage collector, whose rare runs pause a member for tens of milliseconds."""
 
+import asyncio
 import gc
+import subprocess
+import sys
 
 from kvstore.client import Client
 from kvstore.embedded import Member
 
-CALLS = 200
+
+def test_calls_create_no_reference_cycles():
+    """The count covers a whole process, so the threads that other tests have left must not be in it."""
+    subprocess.run([sys.executable, "-m", __name__], check=True)
 
 
-async def garbage_from_calls(client: Client) -> int:
-    gc.collect()
-    gc.disable()
-    try:
-        for _ in range(CALLS):
-            await client.status()
-            await client.put("a", "b")
-        return gc.collect()
-    finally:
-        gc.enable()
-
-
-async def test_calls_create_no_reference_cycles():
-    """The count covers the whole process. Leftovers of other tests show up once, but a call's cycle in every round."""
+async def check_calls():
     with Member() as member:
         async with Client(member.address) as client:
             await client.status()
-            for _ in range(3):
-                garbage = await garbage_from_calls(client)
-                if garbage < CALLS:
-                    break
-            assert garbage < CALLS
+            gc.collect()
+            gc.disable()
+            try:
+                for _ in range(200):
+                    await client.status()
+                    await client.put("a", "b")
+                assert gc.collect() < 200
+            finally:
+                gc.enable()
+
+
+if __name__ == "__main__":
+    asyncio.run(check_calls())
