@@ -31,27 +31,43 @@ MODULES: Final = {
     "raft/storage": "cache directory disk_log file_system record recovery segment",
     "kvstore/auth": "changes ranges requests table tokens",
     "kvstore/common": "histogram key_ranges transactions",
-    "kvstore/mvcc/reads": "counts lookahead page_counts past range search sorting sources versions",
-    "kvstore/mvcc": "deletes encoding events latest live receipts scans schema store transaction ttls",
-    "kvstore/mvcc/history": "records ttl_records",
-    "kvstore/mvcc/watch": "catch_up encoding hub index",
-    "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
-    "receipts shortcuts txn",
-    "kvstore/state/tasks/ledger": "assignment deliveries index queue_state usage",
-    "kvstore/state/tasks": "lifecycle rows timer_rows",
-    "kvstore/state/tasks/admission": "quotas",
-    "kvstore/state/tasks/commands": "appends attempts cancellation retries signals submission timers",
-    "kvstore/state/tasks/tables": "consumer_groups finished journals",
-    "kvstore/state/topics": "dispatch selection",
-    "kvstore/server": "leases lessor",
-    "kvstore/server/members": "traffic",
-    "kvstore/server/requests": "batcher entry_clock headers idempotency_tags linger proposal reads",
-    "kvstore/services": "calls keep_alive kv lease put_many writes",
-    "kvstore/services/tasks": "attempt_encoder checks completions old_levels service workers",
-    "kvstore/rpc/http2": "connection flood_limit frames headers hpack outbox",
+    "kvstore/mvcc": "deletes encoding engine_reader events latest live meta_rows reader receipts scans schema store "
+    "store_options transaction ttls view",
+    "kvstore/mvcc/group": "bulk_rows deletion_writer event_collector history_batch key_scan key_writer latest_changes "
+    "reader ttl_overlay ttl_records",
+    "kvstore/mvcc/history": "ttl_records",
+    "kvstore/mvcc/history/records": "bounds by_time gaps lookup",
+    "kvstore/mvcc/reads": "count_cache counts index_source lookahead page_counts past positions range range_options "
+    "range_result range_source rewinding search small_range sorting sources version_heap versions",
+    "kvstore/mvcc/watch": "catch_up encoding fan_out hub index recent_events registry responses slice_reader "
+    "stored_events stream watcher",
+    "kvstore/rpc/client": "nghttp2 probe response_reader response_stream sending session stream unary_response",
+    "kvstore/rpc/http2": "connection fields flood_limit frames headers hpack huffman key_header outbox payloads "
+    "streams",
+    "kvstore/rpc/server": "session",
+    "kvstore/rpc/server/connection": "api_versions ping_ack ping_limit request_parsing routing server_state "
+    "tls_identity uploads",
+    "kvstore/rpc/server/fast_path": "bidi_streams caller unary_calls",
     "kvstore/rpc/wire": "deadlines framing metadata session",
-    "kvstore/rpc/server": "fast_path ping_limit request_parsing session",
-    "kvstore/rpc/client": "nghttp2 probe sending session stream",
+    "kvstore/server": "keep_alives lease_loader lease_renewals lease_schedule lease_wheel leases lessor",
+    "kvstore/server/members": "traffic",
+    "kvstore/server/requests": "batcher entry_clock forwarded_requests headers idempotency_tags linger own_requests "
+    "proposal reads",
+    "kvstore/services": "calls keep_alive kv lease lease_queries put_many write_limits writes",
+    "kvstore/services/reads": "long_reads read_requests small_reads",
+    "kvstore/services/tasks": "changes checks completions new_tasks old_levels service waiters workers write_requests",
+    "kvstore/services/tasks/worker": "attempt_encoder connection outbox reports stream subscription_notices",
+    "kvstore/state": "applier checks command compares counters duplicate_keys expiry operations origins plain_puts "
+    "queue_commands receipts task_admission task_routing txn txn_encoding txn_execution txn_plan",
+    "kvstore/state/apply": "batch_applier put_receipts request_applier run_applier run_parser shortcuts task_shortcuts",
+    "kvstore/state/tasks": "lifecycle rows task_store timer_rows",
+    "kvstore/state/tasks/admission": "quotas",
+    "kvstore/state/tasks/commands": "appends attempts backoff cancellation configuration duplicates failures "
+    "follow_ups receipts retries signals submission timeouts timers workers",
+    "kvstore/state/tasks/ledger": "assignment bulk deliveries index ordering queue_state state usage workers",
+    "kvstore/state/tasks/tables": "consumer_groups finished journals",
+    "kvstore/state/tasks/transitions": "creation group_members outcomes removal runs",
+    "kvstore/state/topics": "dispatch selection",
 }
 FILES: Final = [f"{folder}/{name}.py" for folder, names in MODULES.items() for name in names.split()]
 # Plain Python may extend the classes of these files, and abstract classes. Calls of their methods are a little slower.

@@ -25,14 +25,15 @@ WHOLE_PACKAGES = [
 # The client's part of the packages that it shares with the server.
 CLIENT_MODULES = {
     "kvstore": "__main__ discovery errors version",
-    "kvstore.cli": "client_commands help main options process replay worker worker_log worker_process worker_tasks",
+    "kvstore.cli": "client_commands help main options process replay worker worker_log worker_log_fast "
+    "worker_log_fields worker_process worker_tasks",
     "kvstore.common": "client_urls descriptors durations event_loop hangups idempotency key_ranges levels offsets "
     "redaction reserved sizes task_rules topics transactions urls",
     "kvstore.member": "logs",
     "kvstore.pb": "auth_pb2 command_pb2 history_pb2 history_pb2_grpc keys_pb2 keys_pb2_grpc "
     "kv_pb2 peer_pb2 peer_pb2_grpc rpc_pb2 "
     "quota_pb2 quota_pb2_grpc rpc_pb2_grpc tasks_pb2 tasks_pb2_grpc",
-    "kvstore.rpc": "address certificate_address certificate_policy lazy_log names options tls",
+    "kvstore.rpc": "address certificate_address certificate_policy lazy_log live_tls names options tls",
 }
 
 
