@@ -126,7 +126,8 @@ class TimelineWriter:
         """Ship everything that has been applied by now."""
         applied = self._store.applied_index
         while self.shipped_index < applied:
-            if self._bases.lacks_room and self._coverage.chain.restorable_index < self.shipped_index:
+            has_gap = self._coverage.chain.restorable_index < self.shipped_index
+            if has_gap and self._bases.lacks_room:
                 # The shipped log has a gap, so these entries are useless until there is a new base backup. Skip them,
                 # to leave the disk space for that backup.
                 self._skip_entries()
@@ -214,7 +215,8 @@ class TimelineWriter:
             if await in_daemon_thread(self._timeline.bases):
                 await self._bases.write()
             async with self._shipping:
-                index = self._coverage.chain.base.last if self._coverage.chain.base else self.shipped_index
+                base = self._coverage.chain.base
+                index = base.last if base else self.shipped_index
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
         log.info("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 

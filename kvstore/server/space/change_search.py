@@ -41,9 +41,8 @@ class Search:
     @staticmethod
     def of(subscription: Subscription, offset: Place, first_revision: int) -> "Search":
         first_row = max(row_after(offset), schema.event_row(first_revision, 0))
-        return Search(
-            subscription, offset, first_revision, first_row, *range_bounds(subscription.key, subscription.range_end)
-        )
+        low, high = range_bounds(subscription.key, subscription.range_end)
+        return Search(subscription, offset, first_revision, first_row, low, high)
 
 
 class _Event(NamedTuple):

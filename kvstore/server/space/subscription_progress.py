@@ -118,7 +118,9 @@ def _first_unread(store: MvccStore, search: Search, search_end: int) -> int:
     found_pruned_change = found_revision < first_kept
     # A put in the first kept revision replaces its key's older put, which would have been the trace.
     trace_may_be_replaced = found_revision == first_kept and may_hide_unread(store, search)
-    return search.first_revision if found_pruned_change or trace_may_be_replaced else found_revision
+    if found_pruned_change or trace_may_be_replaced:
+        return search.first_revision
+    return found_revision
 
 
 async def _progress_of(
