@@ -34,6 +34,7 @@ from kvstore.state.tasks.commands import (
     retries,
     submission,
     timers,
+    workers,
 )
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.topics import dispatch, gaps
@@ -79,7 +80,7 @@ async def apply_task_request(
     elif kind == "work":
         if lifecycle.level >= LEVEL_DELIVERY:
             check_consumer(lifecycle.ledger, group, command.work)
-        await attempts.work(lifecycle, group, command.work, who)
+        await workers.work(lifecycle, group, command.work, who)
     else:
         body = await _apply_rare_command(lifecycle, group, command, who.user)
 

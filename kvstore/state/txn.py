@@ -25,24 +25,8 @@ from kvstore.mvcc.store import Reader
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.state.checks import check_op, check_txn
 from kvstore.state.duplicate_keys import written_key
-from kvstore.state.txn_encoding import RESPONSE_DELETE, RESPONSE_PUT, SUCCEEDED, nested_header
-from kvstore.state.txn_execution import Execution, put_key
+from kvstore.state.txn_execution import Execution
 from kvstore.state.txn_plan import charge_put, check_path, check_writes, ops_on_path, plan_path, refuse_revision
-
-__all__ = [
-    "RESPONSE_DELETE",
-    "RESPONSE_PUT",
-    "SUCCEEDED",
-    "AppliedResult",
-    "TxnOutcome",
-    "is_read_only",
-    "measure_txn",
-    "nested_header",
-    "put_key",
-    "read_txn",
-    "single",
-    "txn",
-]
 
 _CHUNK: Final = 256  # keys that are read at once
 

@@ -70,6 +70,28 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
 
 
 @final
+class _DeletedKeys:
+    """Counts the unexpired keys that a range delete removes, and collects them if the response returns them."""
+
+    def __init__(self, execution: "Execution", group: WriteGroup, returns_prev: bool) -> None:
+        self._execution = execution
+        self._group = group
+        self._returns_prev = returns_prev
+        self.expired_until = group.expired_until()  # 0 if no key has expired
+        self.count = 0
+        self.prev_kvs: list[bytes] = []
+
+    def add(self, kvs: list[bytes]) -> None:
+        if self.expired_until:
+            kvs = [kv for kv in kvs if self._group.deadline_of(key_of(kv), kv) > self.expired_until]
+        self.count += len(kvs)
+        if self._returns_prev and self._execution.reserve(kvs):
+            self.prev_kvs.extend(kvs)
+        else:
+            self.prev_kvs.clear()  # frees the memory of a dropped response
+
+
+@final
 class Execution:
     """Carries out one request's operations."""
 
@@ -84,7 +106,7 @@ class Execution:
         self._response_meter = None
         self.error = error.fresh()
 
-    def _reserve(self, kvs: list[bytes]) -> bool:
+    def reserve(self, kvs: list[bytes]) -> bool:
         """Reserve memory for KeyValues, and return whether they go into the response."""
         if self._response_meter is None:
             return False
@@ -97,7 +119,7 @@ class Execution:
 
     def _put(self, group: WriteGroup, request: AnyPut) -> bytes:
         prev = put_key(group, request)
-        if request.prev_kv and prev is not None and self._reserve([prev]):
+        if request.prev_kv and prev is not None and self.reserve([prev]):
             return field(KVS_TAG, prev)
         return b""
 
@@ -106,29 +128,18 @@ class Execution:
         if prev is None:
             return b""
         group.delete(request.key, prev)
-        returns_prev = request.prev_kv and self._reserve([prev])
+        returns_prev = request.prev_kv and self.reserve([prev])
         return delete_response(deleted=1, prev_kvs=[prev] if returns_prev else [])
 
     async def _delete_range(self, group: WriteGroup, request: DeleteRangeRequest) -> bytes:
         """Delete a range. Expired keys are deleted too, but the response neither counts nor returns them."""
         low, high = range_bounds(request.key, request.range_end)
-        expired_until = group.expired_until()  # 0 if no key has expired
-        prev_kvs: list[bytes] = []
-        unexpired_count = 0
-
-        def on_deleted(kvs: list[bytes]) -> None:
-            nonlocal unexpired_count
-            if expired_until:
-                kvs = [kv for kv in kvs if group.deadline_of(key_of(kv), kv) > expired_until]
-                unexpired_count += len(kvs)
-            if request.prev_kv and self._reserve(kvs):
-                prev_kvs.extend(kvs)
-            else:
-                prev_kvs.clear()  # frees the memory of a dropped response
-
-        needs_values = request.prev_kv or expired_until != 0
-        total_count = await delete_keys(group, low, high, on_deleted if needs_values else None)
-        return delete_response(unexpired_count if expired_until else total_count, prev_kvs)
+        deleted = _DeletedKeys(self, group, request.prev_kv)
+        if request.prev_kv or deleted.expired_until:
+            await delete_keys(group, low, high, deleted.add)
+            return delete_response(deleted.count, deleted.prev_kvs)
+        count = await delete_keys(group, low, high, None)
+        return delete_response(count, prev_kvs=[])
 
     async def _range(self, group: WriteGroup | None, request: RangeRequest) -> bytes:
         if self._response_meter is None:

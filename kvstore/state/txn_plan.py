@@ -30,13 +30,16 @@ async def plan_path(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> 
     time_slice = reader.budget()
     read_limit = None if cost is None else cost.compares
     path = await choose_path(reader, request, read_limit, time_slice)
-    if cost is not None:
-        for op in ops_on_path(request, iter(path)):
-            if op.HasField("request_put"):
-                charge_put(reader, op.request_put, cost)
-            elif key := single_key(op):
-                cost.compares.charge(keys=0, size=len(reader.get_latest(key) or b""))
-            await time_slice.pause_if_spent()
+    if cost is None:
+        return path
+
+    for op in ops_on_path(request, iter(path)):
+        if op.HasField("request_put"):
+            charge_put(reader, op.request_put, cost)
+        elif key := single_key(op):
+            stored = reader.get_latest(key) or b""
+            cost.compares.charge(keys=0, size=len(stored))
+        await time_slice.pause_if_spent()
     return path
 
 
@@ -52,10 +55,10 @@ def ops_on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
 
 def charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
     """Add to `cost` the size of the stored value, if ignore_value or ignore_lease needs it. Raises KvError."""
-    if request.ignore_value:
-        cost.copies.charge(keys=0, size=len(reader.get_latest(request.key) or b""))
-    elif request.ignore_lease:
-        cost.compares.charge(keys=0, size=len(reader.get_latest(request.key) or b""))
+    if request.ignore_value or request.ignore_lease:
+        stored = reader.get_latest(request.key) or b""
+        limit = cost.copies if request.ignore_value else cost.compares
+        limit.charge(keys=0, size=len(stored))
 
 
 async def check_writes(
@@ -71,11 +74,7 @@ async def check_writes(
 
 
 def check_path(reader: Reader, ops: list[AnyOp]) -> None:
-    """Raise the first error among the operations that will run, before anything is changed (etcd checkTxn).
-
-    A put may follow an open-ended delete of its key. With ignore_value or ignore_lease, that put needs the deleted key
-    and is refused here. etcd lacks this check, and crashes.
-    """
+    """Raise the first error among the operations that will run, before anything is changed (etcd checkTxn)."""
     deleted_from: bytes | None = None  # the txn has so far deleted all keys from this one on
     for op in ops:
         refused = None
@@ -83,9 +82,7 @@ def check_path(reader: Reader, ops: list[AnyOp]) -> None:
             put = op.request_put
             refused = refuse_put(reader, put)
             if refused is None and deleted_from is not None:
-                needs_key = put.ignore_value or put.ignore_lease
-                if needs_key and put.key >= deleted_from:
-                    refused = errors.KEY_NOT_FOUND
+                refused = _refuse_after_delete(put, deleted_from)
         elif op.HasField("request_delete_range"):
             delete = op.request_delete_range
             if delete.range_end == _OPEN_END:
@@ -94,6 +91,14 @@ def check_path(reader: Reader, ops: list[AnyOp]) -> None:
             refused = refuse_revision(reader, op.request_range.revision)
         if refused is not None:
             raise refused.fresh()
+
+
+def _refuse_after_delete(put: AnyPut, deleted_from: bytes) -> KvError | None:
+    """Refuse a put that needs a key which an open-ended delete has removed. etcd lacks this check, and crashes."""
+    needs_key = put.ignore_value or put.ignore_lease
+    if needs_key and put.key >= deleted_from:
+        return errors.KEY_NOT_FOUND
+    return None
 
 
 def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:

@@ -22,7 +22,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import ReadView
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import LedgerQueue, Subscription
-from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.reads import UNSUCCESSFUL
 from kvstore.state.tasks.tables.consumer_groups import message_offset
 from kvstore.state.topics.offsets import offset_of

@@ -18,8 +18,9 @@ from kvstore.server.replica import Replica
 from kvstore.server.space.retention import HIGH_SHARE, TASK_AGE_MS_MIN, TASK_TARGET_SHARE
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands.timers import may_expire_early
-from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
+from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.index import TASK_BYTES
+from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.options import KEEP_MS
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows

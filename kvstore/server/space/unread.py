@@ -14,7 +14,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.walk import walk
 from kvstore.pb.tasks_pb2 import FAILED, Delivery
-from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.ledger.state import DELIVERIES
 from kvstore.state.tasks.reads import UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import message_revision

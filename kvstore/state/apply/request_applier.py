@@ -31,7 +31,7 @@ from kvstore.state.origins import encode_origin
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.tasks.admission.permissions import refuse_command
-from kvstore.state.tasks.commands import attempts
+from kvstore.state.tasks.commands import attempts, workers
 from kvstore.state.txn import AppliedResult
 
 # The task commands that select an existing task or schedule by its id or name.
@@ -113,7 +113,7 @@ class RequestApplier:
             return leases
         for lease in leases:
             await revoke(group, lease)
-            await attempts.end_lost_attempts(self.tasks.lifecycle, group, lease)
+            await workers.end_lost_attempts(self.tasks.lifecycle, group, lease)
             if group.end_request():
                 entry.origins.append(encode_origin(group.revision_varint, entry.position, request))
         return AppliedResult(group.current_revision, b"")

@@ -33,7 +33,6 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
-from kvstore.state import txn
 from kvstore.state.apply.task_shortcuts import try_complete, try_submit
 from kvstore.state.checks import check_op
 from kvstore.state.compares import holds_for_key, holds_for_missing_key
@@ -41,6 +40,8 @@ from kvstore.state.counters import increment
 from kvstore.state.duplicate_keys import written_key
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.txn import AppliedResult
+from kvstore.state.txn_encoding import RESPONSE_DELETE, RESPONSE_PUT, SUCCEEDED, nested_header
+from kvstore.state.txn_execution import put_key
 
 _DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1
 _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member
@@ -139,17 +140,17 @@ def try_compare_and_set(
     group.txns += 1  # for the metrics
     group.txn_succeeded = True  # for the receipt, if the request has an idempotency key
     if value is None:
-        response_tag = txn.RESPONSE_DELETE
+        response_tag = RESPONSE_DELETE
         body = _delete(group, key)
     else:
         group.put_plain(key, value, parsed_kv)
-        response_tag = txn.RESPONSE_PUT
+        response_tag = RESPONSE_PUT
         body = b""
 
     if not responds:
         return _NO_RESULT
-    response = field(response_tag, txn.nested_header(group.current_revision) + body)
-    return AppliedResult(group.current_revision, txn.SUCCEEDED + field(RESPONSES_TAG, response))
+    response = field(response_tag, nested_header(group.current_revision) + body)
+    return AppliedResult(group.current_revision, SUCCEEDED + field(RESPONSES_TAG, response))
 
 
 def _delete(group: WriteGroup, key: bytes) -> bytes:
@@ -178,7 +179,7 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 
     check_op(op, max_nested_ops=None)
     if is_put:
-        txn.put_key(group, op.request_put)
+        put_key(group, op.request_put)
         body = b""
     else:
         body = increment(group, op.request_increment)

@@ -16,7 +16,13 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.tasks_pb2 import FAILED, TaskAddDeadLetterRequest, TaskSetSubscriptionRequest, TaskWorkRequest
+from kvstore.pb.tasks_pb2 import (
+    FAILED,
+    Subscription,
+    TaskAddDeadLetterRequest,
+    TaskSetSubscriptionRequest,
+    TaskWorkRequest,
+)
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.commands.clearing import begin_clearing
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -52,7 +58,7 @@ async def set_subscription(lifecycle: Lifecycle, write_group: WriteGroup, reques
     requested = request.subscription
     existing = lifecycle.ledger.subscriptions.get(SUBSCRIPTION_QUEUE + requested.name)
     has_offset_key = stored_offset(write_group, requested.name) is not None
-    is_ordered = (requested.is_ordered or has_offset_key) if existing is None else existing.is_ordered
+    is_ordered = _is_ordered(requested, existing, has_offset_key)
     # Earlier releases let a consumer group and an ordered subscription share a name. The latter stays unregistered.
     is_name_shared = has_offset_key and not is_ordered
     if is_name_shared and _is_subscriber_connecting(request):
@@ -70,6 +76,12 @@ async def set_subscription(lifecycle: Lifecycle, write_group: WriteGroup, reques
         return await set_ordered(lifecycle, write_group, request, existing, has_offset_key)
     set_consumer_group(lifecycle, write_group, request, existing)
     return _EMPTY_RESPONSE
+
+
+def _is_ordered(requested: Subscription, existing: Subscription | None, has_offset_key: bool) -> bool:
+    if existing is not None:
+        return existing.is_ordered
+    return requested.is_ordered or has_offset_key
 
 
 def _check_kind(request: TaskSetSubscriptionRequest, is_ordered: bool) -> None:

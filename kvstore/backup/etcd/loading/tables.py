@@ -22,7 +22,8 @@ from kvstore.pb.lease_pb2 import Lease
 from kvstore.pb.quota_pb2 import ListQuotasResponse
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
 from kvstore.state.cluster.alarms import alarm_row
-from kvstore.state.tasks.ledger.assignment import TOTALS, Ledger
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.state import TOTALS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.totals import count_totals
 

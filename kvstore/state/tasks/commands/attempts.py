@@ -24,7 +24,6 @@ from kvstore.state.tasks.admission.permissions import refuse_taking_tasks, refus
 from kvstore.state.tasks.commands.failures import end_incomplete_attempt
 from kvstore.state.tasks.commands.follow_ups import create_follow_ups, prepare_follow_ups
 from kvstore.state.tasks.commands.txns import conclude_txn, run_txn
-from kvstore.state.tasks.commands.workers import end_lost_attempts, work
 from kvstore.state.tasks.ledger.index import TASK_BYTES, is_run
 from kvstore.state.tasks.ledger.workers import register_worker
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -33,19 +32,6 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.txn import AppliedResult
-
-__all__ = [
-    "COMPLETED",
-    "STALE_ATTEMPT",
-    "acknowledge",
-    "complete",
-    "current_attempt",
-    "end_lost_attempts",
-    "fail",
-    "finish",
-    "is_completed",
-    "work",
-]
 
 COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 STALE_ATTEMPT: Final = KvError(
@@ -132,7 +118,7 @@ def acknowledge(
         if not is_subscription(queue):
             lifecycle.finish(delivery, DONE, now)
             continue
-        if delivery.order:
+        if delivery.order:  # the message has an ordering key
             lifecycle.finished_with_ordering_key.append(delivery)
         definition_size = lifecycle.rows.delete_large(TASKS + id_.encode())
         freed_bytes += definition_size + TASK_BYTES + delivery.error_bytes

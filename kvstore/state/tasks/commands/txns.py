@@ -59,12 +59,23 @@ async def run_txn(
         admit_tasks(lifecycle, group, tasks_to_admit)
         return None
 
-    def check_before_writing(succeeded: bool, ops: list[AnyOp]) -> None:
-        if succeeded:
-            admit_tasks(lifecycle, group, tasks_to_admit)
-        signals.prepare(lifecycle, group, request.tasks, succeeded, ops)
+    # When compiled, a nested function would form a reference cycle with this coroutine.
+    check = partial(_check_before_writing, lifecycle, group, request.tasks, tasks_to_admit)
+    return await txn(group, txn_request, needs_response, check, completed_queue)
 
-    return await txn(group, txn_request, needs_response, check_before_writing, completed_queue)
+
+def _check_before_writing(
+    lifecycle: Lifecycle,
+    group: WriteGroup,
+    submitted: Sequence[Task],
+    tasks_to_admit: Sequence[Task],
+    succeeded: bool,
+    ops: list[AnyOp],
+) -> None:
+    """Raise KvError if the tasks or signals would be refused. The txn passes `succeeded` and the chosen `ops`."""
+    if succeeded:
+        admit_tasks(lifecycle, group, tasks_to_admit)
+    signals.prepare(lifecycle, group, submitted, succeeded, ops)
 
 
 def conclude_txn(

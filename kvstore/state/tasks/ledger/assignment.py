@@ -20,11 +20,9 @@ from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery
 from kvstore.state.tasks.ledger.deliveries import NO_DELAY, NO_WORKER, is_overdue, set_worker
 from kvstore.state.tasks.ledger.index import ABSENT, PRESENT, is_run, write_rows
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
-from kvstore.state.tasks.ledger.state import DELIVERIES, RUNNING_TASKS, TOTALS, LedgerState
+from kvstore.state.tasks.ledger.state import DELIVERIES, RUNNING_TASKS, LedgerState
 from kvstore.state.tasks.ledger.storage import Rows
 from kvstore.state.tasks.timer_rows import DELIVERY, timer_row
-
-__all__ = ["DELIVERIES", "SHARE", "TOTALS", "Ledger"]
 
 SHARE: Final = 10  # each queue may run this many tasks even when the global limit is reached
 _NO_LIMIT: Final = 2**60

@@ -8,7 +8,8 @@ and is in the queue `mail`, has two:
     "y"  WAITING   BY_NAME "send"   "mail" 0    NEVER - submitted             "t1"
     |---------------- series --------------|    |----------- position -----------|
 
-A list merges several series by position. Running tasks have no rows, because the ledger has them in memory.
+A list merges several series by position (services/tasks/listing/search.py). Running tasks have no rows, because
+the ledger has them in memory.
 
 The rows move whenever the task changes its state. So that this needs no read of its definition, the task carries a
 *listing*. It stays in its stored form, since every submission and completion uses it:

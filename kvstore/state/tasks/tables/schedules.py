@@ -1,7 +1,7 @@
 """Schedules: recurring tasks.
 
     s NAME                -> TaskSchedule
-    s NAME 0x01 QUEUE     -> TaskSchedule      another queue had a schedule with this name first (ids.py)
+    s NAME 0x01 QUEUE     -> TaskSchedule      another queue had a schedule with this name first (schedule_names.py)
 
 Apply does not evaluate cron expressions, because members may have different time zone data. The member that proposes a
 schedule, or proposes that it is due, includes the next run time (server/tasks/cron.py).

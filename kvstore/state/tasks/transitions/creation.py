@@ -84,10 +84,12 @@ def enqueue_task(store: TaskStore, task: Task, now: int, start_at: int) -> None:
 
     if task.start_timeout_ms:
         latest_start = max(now, start_at) + task.start_timeout_ms * MILLISECOND
-        delivery.task.late = store.set_timer(latest_start, START_TIMEOUT, task.id)
+        start_timer = store.set_timer(latest_start, START_TIMEOUT, task.id)
+        delivery.task.late = start_timer
     if task.deadline_ms and store.level >= LEVEL_TRANSACTIONS:
         deadline = max(now, start_at) + task.deadline_ms * MILLISECOND
-        delivery.task.deadline = timer_row(deadline, store.set_timer(deadline, DEADLINE, task.id))
+        timer_number = store.set_timer(deadline, DEADLINE, task.id)
+        delivery.task.deadline = timer_row(deadline, timer_number)
     if store.level >= LEVEL_FINISHED_LIMIT:
         reserved = failure_bytes(task)
         if reserved:

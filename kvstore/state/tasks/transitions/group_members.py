@@ -40,7 +40,8 @@ def group_tolerates_failure(store: TaskStore, member_id: str, final_task_id: str
     """Whether the group's final task is still waiting, and may run even if the task `member_id` fails."""
     if store.level < LEVEL_TRANSACTIONS or store.groups.pending_count(final_task_id) is None:
         return False
-    return read_options(store.rows, final_task_id).allow_failures and is_same_group(store, member_id, final_task_id)
+    final_task = read_options(store.rows, final_task_id)
+    return final_task.allow_failures and is_same_group(store, member_id, final_task_id)
 
 
 def count_finished_member(store: TaskStore, member_id: str, final_task_id: str, outcome: TaskEnd) -> Task | None:
@@ -48,7 +49,8 @@ def count_finished_member(store: TaskStore, member_id: str, final_task_id: str, 
     if outcome.state != DONE and not group_tolerates_failure(store, member_id, final_task_id):
         # Fail the final task through a timer. That task may itself belong to a group, so a direct call could recurse
         # without limit.
-        store.set_timer(outcome.time, GROUP_FAILED, f"{final_task_id}\0{member_id}")
+        timer_name = f"{final_task_id}\0{member_id}"
+        store.set_timer(outcome.time, GROUP_FAILED, timer_name)
         return None
     was_last = store.groups.count_down(final_task_id)
     if not was_last:
@@ -83,9 +85,13 @@ def due_failure(store: TaskStore, timer_name: str) -> GroupFailure | None:
     is_member = member.then == final_task_id and is_same_group(store, member_id, final_task_id)
     if store.level >= LEVEL_ISOLATION and not is_member:
         return None  # another task has reused one of the two ids
+
+    # Replaying an old log entry must store the same text as it did then.
     state = "was dead-lettered or cancelled" if store.level >= LEVEL_TASK_INDEX else "is dead"
     return GroupFailure(final_task, f"the task {member_id} of its group {state}; retry that one, and this one follows")
 
 
 def is_waiting_for_members(store: TaskStore, final_task_id: str) -> bool:
-    return store.groups.pending_count(final_task_id) is not None and read_end(store.rows, final_task_id) is None
+    if store.groups.pending_count(final_task_id) is None:
+        return False
+    return read_end(store.rows, final_task_id) is None
