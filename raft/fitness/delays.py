@@ -1,32 +1,28 @@
-"""Measures how late two kinds of regular events are: the reports of a node's peers, and its own polls.
+"""Measures how late two kinds of regular events are: a node's own polls, and the reports of its peers.
 
-Distance delays all reports alike, so it does not count. Lost packets and a starved or blocked process do. The polls
-show starvation first, before requests have piled up and a handover itself takes seconds.
+A late poll means *load* if the process was computing meanwhile, and otherwise that it is starved or blocked. Load is no
+sickness, since it would follow the clients. Late reports also show lost packets. Distance delays all reports alike, so
+it does not count.
 """
 
 from collections import deque
 from typing import Final, NamedTuple, final
 
 from raft.fitness.meters import MILLISECOND, RECENT
+from raft.fitness.rule import FACTOR
 from raft.runtime import Clock
 from raft.types import NodeId
 
-REMEMBERED_INTERVALS: Final = 50
+REMEMBERED_REPORTS: Final = 50
 # A request needs about this many iterations of the event loop, so it suffers the delays of as many polls.
 ITERATIONS: Final = 3
-BUSY_SHARE: Final = 0.2  # a process that computes for this share of the time is not starved of CPU time
+BUSY_SHARE: Final = 0.1  # a process that computes for this share of the time is not starved of CPU time
 
 
 class _Event(NamedTuple):
     at_ns: int
-    cpu_ns: int
     delay_ms: int
-    was_busy: bool  # this process was computing meanwhile
-
-    @property
-    def idle_delay_ms(self) -> int:
-        """The delay, unless this process was computing. Load is no sickness, since it would follow the clients."""
-        return 0 if self.was_busy else self.delay_ms
+    is_load: bool  # this node's own load explains the delay
 
 
 @final
@@ -37,18 +33,26 @@ class DelayMeter:
         self._interval_ms = interval_ms
         self._reports: dict[NodeId, deque[_Event]] = {}
         self._polls: deque[_Event] = deque(maxlen=ITERATIONS)
-
-    def arrived(self, sender: NodeId) -> None:
-        self._record(self._reports.setdefault(sender, deque(maxlen=REMEMBERED_INTERVALS)))
+        self._cpu_ns = 0  # at the last poll
 
     def polled(self) -> None:
-        self._record(self._polls)
+        self._polls.append(self._next_poll())
+        self._cpu_ns = self._cpu_clock()
         self._forget_old_reports()
+
+    def arrived(self, sender: NodeId) -> None:
+        reports = self._reports.setdefault(sender, deque(maxlen=REMEMBERED_REPORTS))
+        delay_ms = self._delay_after(reports)
+        reports.append(_Event(self._clock(), delay_ms, is_load=delay_ms <= FACTOR * self.load_ms()))
+
+    def load_ms(self) -> int:
+        """Return the delay that this node's own load has lately caused."""
+        return sum([poll.delay_ms for poll in (*self._polls, self._next_poll()) if poll.is_load])
 
     def repeated_ms(self) -> int:
         """Return the delay that counts against this node: two reports of every peer had it, or all recent polls."""
         reports_ms = min(map(_repeated_delay, self._reports.values()), default=0)
-        poll_ms = min([poll.idle_delay_ms for poll in self._polls], default=0)
+        poll_ms = min([0 if poll.is_load else poll.delay_ms for poll in self._polls], default=0)
         return max(reports_ms, ITERATIONS * poll_ms)
 
     def longest_ms(self) -> int:
@@ -56,19 +60,24 @@ class DelayMeter:
         reports_ms = min(map(_longest_delay, self._reports.values()), default=0)
         return max(reports_ms, sum([poll.delay_ms for poll in self._polls]))
 
-    def _record(self, events: deque[_Event]) -> None:
+    def _next_poll(self) -> _Event:
+        """Return the next poll, as if it came now."""
         now = self._clock()
-        cpu = self._cpu_clock()
+        delay_ms = self._delay_after(self._polls)
+        if not delay_ms:
+            return _Event(now, delay_ms, is_load=False)
+        cpu_share = (self._cpu_clock() - self._cpu_ns) / (now - self._polls[-1].at_ns)
+        return _Event(now, delay_ms, is_load=cpu_share >= BUSY_SHARE)
+
+    def _delay_after(self, events: deque[_Event]) -> int:
+        """Return by how many milliseconds the next of these events is overdue."""
         if not events:
-            events.append(_Event(now, cpu, delay_ms=0, was_busy=False))
-            return
-        gap = now - events[-1].at_ns
-        delay_ms = max(0, gap // MILLISECOND - self._interval_ms)
-        was_busy = cpu - events[-1].cpu_ns >= BUSY_SHARE * gap
-        events.append(_Event(now, cpu, delay_ms, was_busy))
+            return 0
+        gap_ms = (self._clock() - events[-1].at_ns) // MILLISECOND
+        return max(0, gap_ms - self._interval_ms)
 
     def _forget_old_reports(self) -> None:
-        oldest = self._clock() - REMEMBERED_INTERVALS * self._interval_ms * MILLISECOND
+        oldest = self._clock() - REMEMBERED_REPORTS * self._interval_ms * MILLISECOND
         for sender, reports in list(self._reports.items()):
             while reports and reports[0].at_ns < oldest:
                 reports.popleft()
@@ -77,7 +86,7 @@ class DelayMeter:
 
 
 def _repeated_delay(reports: deque[_Event]) -> int:
-    return _second_longest([report.idle_delay_ms for report in reports if report.delay_ms])
+    return _second_longest([report.delay_ms for report in reports if not report.is_load])
 
 
 def _longest_delay(reports: deque[_Event]) -> int:

@@ -118,6 +118,7 @@ class FitnessMonitor:
             saving_ms=self.saves.running_ms(),
             applying_ms=self.applies.running_ms(),
             delay_ms=self._delay_ms,
+            load_ms=self.delays.load_ms(),
         )
 
     def _log_change(self) -> None:

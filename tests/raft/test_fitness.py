@@ -42,6 +42,8 @@ def fitness_after(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | 
         (WELL._replace(hears_receiver=False), {}, "stalled: it does not reach the leader that the other members have"),
         (WELL._replace(is_fit=False), {"leader_id": NO_NODE}, "leaderless: it reaches no leader"),
         (WELL, {"save_ms": 99, "apply_ms": 499}, ""),
+        (WELL, {"save_ms": 100, "apply_ms": 2800, "load_ms": 600}, ""),
+        (WELL, {"save_ms": 620, "load_ms": 50}, "slow: fsync takes 620 ms"),
         (WELL._replace(save_ms=200), {"save_ms": 620}, ""),
         (AHEAD._replace(apply_ms=3000), {}, ""),
         (AHEAD._replace(is_fit=False), {}, ""),
@@ -135,10 +137,9 @@ async def test_core_ignores_vitals_as_an_older_release_decodes_them() -> None:
         ([900] * 2, 0.05, 700),
         ([5000], 0.05, 0),
         ([500] * 3, 0.05, 300),
-        ([500] * 3, 0.5, 0),
         ([500] * 3 + [200] * 50, 0.05, 0),
     ],
-    ids=["long", "one pause", "repeated", "busy", "long ago"],
+    ids=["long", "one pause", "repeated", "long ago"],
 )
 def test_delay_of_reports(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
     now = 0
@@ -164,6 +165,18 @@ def test_delay_of_polls(gaps_ms: list[int], cpu_share: float, expected: int) -> 
         meter.polled()
     assert meter.repeated_ms() == expected
     assert meter.longest_ms() >= 200, "a peer with the same trouble must not stand out"
+
+
+@pytest.mark.parametrize(("polls_per_report", "expected"), [(1, 0), (3, 400)], ids=["load", "lost packets"])
+def test_busy_member_excuses_late_reports_only_if_its_polls_are_late_too(polls_per_report: int, expected: int) -> None:
+    now = 0
+    meter = DelayMeter(lambda: now, lambda: now // 2, 200)
+    for _ in range(4):
+        for _ in range(polls_per_report):
+            meter.polled()
+            now += 600 * MILLISECOND // polls_per_report
+        meter.arrived(2)
+    assert meter.repeated_ms() == expected
 
 
 async def test_save_that_hangs_without_warning_does_not_freeze_the_event_loop() -> None:
