@@ -13,6 +13,8 @@ from bench.turns import Numbers, compare
 
 async def turn(scene: Scene, name: str) -> Numbers:
     numbers = await MEASURES[name].run(scene)
+    if "rate" not in numbers:  # the row `tasks` has several rates
+        return numbers
     return {f"{name}, per second": numbers["rate"], "members' CPU time, us": numbers["cpu_us"]}
 
 
