@@ -2,6 +2,8 @@
 
 A gRPC response consists of headers, data, and trailers with the status. An error may come as trailers alone. Events
 for an unknown stream are normal: its call has been cancelled or has timed out.
+
+To acknowledge received bytes is to return them to the flow-control window, so that the server may send more.
 """
 
 from typing import final
@@ -32,12 +34,12 @@ from kvstore.rpc.wire.metadata import size_of
 class ResponseReader:
     def __init__(self, session: ClientSending[Stream], probe: Probe, metadata_bytes_max: int) -> None:
         self._session = session
-        self._probe = probe
+        self._probe = probe  # pings a server that seems unresponsive
         self._metadata_bytes_max = metadata_bytes_max
         # The last valid response headers and trailers. Most responses repeat them, so their validation can be skipped.
         self._known_headers: Headers = ()
         self._known_trailers: Headers = ()
-        self._known_status: Status = NO_TRAILERS
+        self._known_status: Status = NO_TRAILERS  # the status in `_known_trailers`
 
     def on_response(self, event: ResponseReceived) -> None:
         stream = self._session.streams.get(event.stream_id)
@@ -49,7 +51,7 @@ class ResponseReader:
             status = status_of_trailers(headers) or status_of_bad_headers(headers) or NO_TRAILERS
             self._finish(stream, status, headers)
         elif headers == self._known_headers:
-            stream.on_headers(headers, IDENTITY)
+            stream.on_headers(headers, IDENTITY)  # only headers without compression are remembered
         else:
             self._accept_or_refuse_headers(stream, headers)
 
@@ -73,27 +75,31 @@ class ResponseReader:
         return Code.RESOURCE_EXHAUSTED, text
 
     def on_data(self, event: DataReceived) -> None:
-        """Deliver data. Every byte must be acknowledged, now or by its stream, to reopen the receive window."""
+        """Pass data to its stream. Data that no stream takes must still be acknowledged."""
+        session = self._session
         data = event.data
         size = len(data)
-        stream = self._session.streams.get(event.stream_id)
-        self._session.unacknowledged_bytes += size
+        session.unacknowledged_bytes += size  # every acknowledgement subtracts its bytes again
         self._probe.pings_without_data = 0  # a server that sends data tolerates pings again
-        if stream is None:
-            self._session.acknowledge(size, event.stream_id)
-            return
 
+        stream = session.streams.get(event.stream_id)
+        if stream is None:
+            session.acknowledge(size, event.stream_id)
+            return
         try:
-            consumed = stream.on_data(data)
+            consumed_bytes = stream.on_data(data)  # the stream acknowledges the rest when its caller reads it
         except KvError as error:
-            self._session.acknowledge(size, event.stream_id)
+            session.acknowledge(size, event.stream_id)
             stream.fail(error)
             return
-        if consumed:
-            # Unlike `session.acknowledge`, this schedules no flush: most responses cause no WINDOW_UPDATE to write.
-            self._session.unacknowledged_bytes -= consumed
-            nghttp2.acknowledge(self._session.connection, event.stream_id, consumed)
-        if event.end_stream and event.stream_id in self._session.streams:
+
+        if consumed_bytes:
+            # This is `session.acknowledge` without its flush, since most responses cause no WINDOW_UPDATE to write.
+            session.unacknowledged_bytes -= consumed_bytes
+            nghttp2.acknowledge(session.connection, event.stream_id, consumed_bytes)
+
+        # A response that ends with data lacks its trailers. `_finish` requires a stream that is still listed.
+        if event.end_stream and event.stream_id in session.streams:
             self._finish(stream, NO_TRAILERS, headers=())
 
     def on_trailers(self, event: TrailersReceived) -> None:
@@ -116,14 +122,17 @@ class ResponseReader:
 
     def _finish(self, stream: Stream, status: Status, headers: Headers) -> None:
         """Finish a call that the server has completed, and stop sending on it."""
-        if not stream.is_half_closed or self._session.connection.queued_body_size(stream.stream_id):
-            self._session.reset(stream.stream_id, ErrorCode.NO_ERROR)
+        session = self._session
+        is_still_sending = not stream.is_half_closed or session.connection.queued_body_size(stream.stream_id) > 0
+        if is_still_sending:
+            session.reset(stream.stream_id, ErrorCode.NO_ERROR)  # also removes it from `session.streams`
         else:
-            del self._session.streams[stream.stream_id]
+            del session.streams[stream.stream_id]
 
-        deframer = stream.deframer
-        if deframer is not None and not deframer.is_between_messages:
+        deframer = stream.deframer  # splits data into messages; None if the stream has not needed it
+        has_truncated_message = deframer is not None and not deframer.is_between_messages
+        if has_truncated_message:
             code, _ = status
-            if code is OK:
+            if code is OK:  # the server's own error would say more
                 status = (Code.INTERNAL, "the server ended the call within a message")
         stream.on_trailers(status, headers)

@@ -8,7 +8,7 @@ from kvstore.rpc.client.nghttp2 import Headers
 from kvstore.rpc.client.status import Status
 from kvstore.rpc.client.stream import Method, Stream
 
-TAKEN_BYTES_MAX: Final = 64 * 1024  # bytes that the caller may read before they are acknowledged to the peer
+ACKNOWLEDGE_BATCH_BYTES: Final = 64 * 1024  # while the inbox has messages, acknowledge in steps of this size
 
 
 @final
@@ -19,7 +19,7 @@ class ResponseStream(Stream):
     message larger than the window could never arrive.
     """
 
-    __slots__ = ("inbox", "partial_bytes", "pending_status", "taken_bytes")
+    __slots__ = ("bytes_to_acknowledge", "inbox", "partial_bytes", "pending_status")
 
     def __init__(
         self, method: Method, timeout: float | None, metadata_headers: Headers, wait_for_ready: bool, compression: str
@@ -27,15 +27,16 @@ class ResponseStream(Stream):
         super().__init__(method, timeout, metadata_headers, wait_for_ready, compression)
         self.inbox: deque[tuple[bytes, int]] = deque()  # messages, with the bytes to acknowledge for each
         self.partial_bytes = 0  # unacknowledged bytes of the incomplete message
-        self.taken_bytes = 0  # unacknowledged bytes of messages that have been read
+        self.bytes_to_acknowledge = 0  # collected for the next call of `_acknowledge`
         self.pending_status: tuple[Status, Headers] | None = None  # held back until all messages are read
 
     def on_data(self, data: bytes) -> int:
+        """Put complete messages into the inbox, and return the number of bytes to acknowledge now."""
         size = len(data)
         messages = self._deframe(data)
+        if not messages and not self.inbox:
+            return size  # the caller has nothing to read until more arrives
         if not messages:
-            if not self.inbox:
-                return size
             self.partial_bytes += size
             return 0
 
@@ -59,7 +60,7 @@ class ResponseStream(Stream):
             return
         self.pending_status = (status, headers)
         self._stop_transfer()
-        self.wake()  # wakes the waiting writers
+        self.wake()  # in a bidirectional call, `write` may be waiting for room that will never come
 
     def take(self) -> bytes:
         """Remove and return the oldest message. The inbox must not be empty.
@@ -67,31 +68,32 @@ class ResponseStream(Stream):
         This reopens the flow-control window. After the last message, it reports a status that was held back.
         """
         message, size = self.inbox.popleft()
-        self.taken_bytes += size
+        self.bytes_to_acknowledge += size
         if not self.inbox:
-            self.taken_bytes += self.partial_bytes
+            self.bytes_to_acknowledge += self.partial_bytes  # so that the rest of that message can arrive
             self.partial_bytes = 0
-            self._acknowledge_taken()
+            self._acknowledge()
             if self.pending_status is not None:
                 status, headers = self.pending_status
                 self.end(*status, headers)
-        elif self.taken_bytes >= TAKEN_BYTES_MAX:
-            self._acknowledge_taken()
+        elif self.bytes_to_acknowledge >= ACKNOWLEDGE_BATCH_BYTES:
+            self._acknowledge()
         return message
 
     def end(self, code: Code, details: str, trailers: Headers = ()) -> None:
         """Drop the unread messages, acknowledge their bytes, and report the status."""
-        has_unacknowledged = bool(self.inbox) or self.partial_bytes > 0 or self.taken_bytes > 0
+        has_unacknowledged = bool(self.inbox) or self.partial_bytes > 0 or self.bytes_to_acknowledge > 0
         if has_unacknowledged and not self.is_finished:
-            self.taken_bytes += self.partial_bytes + sum([size for _, size in self.inbox])
+            # Dropped bytes also occupy the connection's window, which other calls need.
+            self.bytes_to_acknowledge += self.partial_bytes + sum([size for _, size in self.inbox])
             self.partial_bytes = 0
             self.inbox.clear()
-            self._acknowledge_taken()
+            self._acknowledge()
         super().end(code, details, trailers)
 
-    def _acknowledge_taken(self) -> None:
-        """Acknowledge the bytes that have been read, so that the server may send more."""
-        taken = self.taken_bytes
-        self.taken_bytes = 0
-        if taken and self.session is not None:
-            self.session.acknowledge(taken, self.stream_id)
+    def _acknowledge(self) -> None:
+        """Return the collected bytes to the flow-control window, so that the server may send more."""
+        size = self.bytes_to_acknowledge
+        self.bytes_to_acknowledge = 0
+        if size and self.session is not None:
+            self.session.acknowledge(size, self.stream_id)

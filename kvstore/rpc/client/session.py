@@ -51,9 +51,13 @@ FRAME_BYTES: Final = 16 * 1024
 class ClientSession(ClientSending[Stream]):
     """One connection, built on two base classes.
 
-    `Session` owns the socket and keepalive: `write`, `schedule_flush`, `close` and `pong`.
-    `ClientSending` owns libnghttp2's `connection`, the open `streams`, and their flow control: `blocked_writers`,
-    `unacknowledged_bytes`, and whether any stream was reset.
+    `Session` owns the socket and keepalive: `write`, `sent_bytes`, `schedule_flush`, `close` and `pong`.
+    `ClientSending` owns libnghttp2's `connection`, the open `streams`, and their flow control:
+
+        is_full(id)             whether a stream's send queue is full
+        blocked_writers         by stream ID, the callback that wakes those who wait for room in that queue
+        unacknowledged_bytes    received bytes that have not been returned to the receive window
+        _has_reset              whether this client has reset any stream
     """
 
     def __init__(
@@ -78,6 +82,7 @@ class ClientSession(ClientSending[Stream]):
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
         self.shut_down_direct_connection: Callable[[], None] | None = None  # set by direct.py
+        # Pings the server when calls get no response.
         self._probe = Probe(self, options.probe_ms / 1000, partial(on_unresponsive, self))
         self._on_retired = on_retired
         self._options = options
@@ -101,16 +106,13 @@ class ClientSession(ClientSending[Stream]):
     # For the connector
 
     def take_call(self, stream: Stream) -> bool:
-        """Start a call, or fail it if its metadata is too large. Return False if the connection takes no more calls."""
-        head = stream.request_headers()
+        """Start a call. Return False if it needs another connection, and True if it has started or failed for good."""
+        headers = stream.request_headers()
         if stream.metadata_headers and stream.headers_exceed(self._peer_header_bytes_max):
-            size = size_of(head)
-            limit = self._peer_header_bytes_max
-            text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {limit})"
-            stream.end(Code.RESOURCE_EXHAUSTED, text)
+            self._fail_oversized(stream, size_of(headers))
             return True
 
-        stream_id = nghttp2.open_stream(self.connection, head)
+        stream_id = nghttp2.open_stream(self.connection, headers)
         if stream_id == nghttp2.NO_STREAM:
             return False
         self.streams[stream_id] = stream
@@ -121,16 +123,21 @@ class ClientSession(ClientSending[Stream]):
         if body is not None:
             stream.is_half_closed = True
             nghttp2.send_last_data(self.connection, stream_id, body)
-        elif stream.is_half_closed:
+        elif stream.is_half_closed:  # a streaming call that finished sending before it had a connection
             nghttp2.half_close(self.connection, stream_id)
+
+        # `schedule_flush` and the update of the probe are inlined, since this runs for every request.
         if not self.is_flush_scheduled:
             self.flusher.schedule_flush(self)
-
-        probe = self._probe  # updated without a method call, since this runs for every request
+        probe = self._probe
         probe.has_new_call = True
         if probe.timer is None and self._options.probe_ms:
             probe.start_timer()
         return True
+
+    def _fail_oversized(self, stream: Stream, header_bytes: int) -> None:
+        text = f"to-be-sent initial metadata size exceeds peer limit ({header_bytes} vs. {self._peer_header_bytes_max})"
+        stream.end(Code.RESOURCE_EXHAUSTED, text)
 
     @property
     def is_unresponsive(self) -> bool:
@@ -160,10 +167,12 @@ class ClientSession(ClientSending[Stream]):
             self.fail(str(error))
             return
         self._dispatch()
-        if connection.want_write or not connection.want_read:
+        must_write_or_close = connection.want_write or not connection.want_read
+        if must_write_or_close:
             self.schedule_flush()
 
     def send_all(self) -> None:
+        """Write what the socket accepts, and then handle what the writing has finished or unblocked."""
         connection = self.connection
         try:
             while not self.is_socket_full:
@@ -171,7 +180,8 @@ class ClientSession(ClientSending[Stream]):
                 if not data:
                     break
                 has_room = self.write(data)
-                if not has_room or len(data) != WRITE_BYTES:  # a short piece is the last one
+                is_last_piece = len(data) != WRITE_BYTES
+                if not has_room or is_last_piece:
                     break
         except nghttp2.NGH2Error as error:
             self.fail(str(error))
@@ -180,6 +190,7 @@ class ClientSession(ClientSending[Stream]):
         is_finished = not connection.want_read and not connection.want_write
         if is_finished and self._transport is not None:
             self._transport.close()
+
         # Sending can produce events, for example when the last frame closes a stream. Handle them here, because there
         # may never be another read.
         self._dispatch()
@@ -187,7 +198,7 @@ class ClientSession(ClientSending[Stream]):
             return
         if self.blocked_writers:
             self._wake_writers()
-        if self._has_reset and not self.is_draining:
+        if self._has_reset and not self.is_draining:  # only a reset can leak the window
             self._drain_if_window_leaked()
 
     def ping(self, opaque: bytes) -> None:
@@ -200,6 +211,27 @@ class ClientSession(ClientSending[Stream]):
         with suppress(nghttp2.NGH2Error):  # the library may have closed the connection already
             self.write(self.connection.data_to_send())
         self.close(reason)
+
+    def is_in_use(self) -> bool:
+        """Return whether keepalive pings should be sent."""
+        return bool(self.streams) or self._options.keepalive_without_calls
+
+    def lost(self, reason: str) -> None:
+        """Fail all open calls, because the socket has closed."""
+        if not self.ready.done():
+            self.ready.set_exception(ConnectionError(reason))
+            self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
+        self._probe.stop()
+
+        streams = self.streams
+        self.streams = {}
+        self.blocked_writers.clear()
+        text = f"Socket closed: {self._goaway_text or reason}"
+        self._retire()
+        for stream in streams.values():
+            stream.end(Code.UNAVAILABLE, text)
+
+    # After reading or writing
 
     def _dispatch(self) -> None:
         """Pass the events to their handlers. Sending causes events too."""
@@ -222,26 +254,10 @@ class ClientSession(ClientSending[Stream]):
             self.has_leaked_window = True
             self.drain()
 
-    def is_in_use(self) -> bool:
-        return bool(self.streams) or self._options.keepalive_without_calls
-
-    def lost(self, reason: str) -> None:
-        if not self.ready.done():
-            self.ready.set_exception(ConnectionError(reason))
-            self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
-        self._probe.stop()
-
-        streams = self.streams
-        self.streams = {}
-        self.blocked_writers.clear()
-        text = f"Socket closed: {self._goaway_text or reason}"
-        self._retire()
-        for stream in streams.values():
-            stream.end(Code.UNAVAILABLE, text)
-
     # Events
 
     def _on_closed(self, event: StreamClosed) -> None:
+        # ResponseReader removes a stream when its status arrives, so a stream that is still listed has none.
         stream = self.streams.pop(event.stream_id, None)
         if stream is not None:
             self._on_closed_without_status(stream, event)
@@ -249,8 +265,9 @@ class ClientSession(ClientSending[Stream]):
             self.close("drained")
 
     def _on_closed_without_status(self, stream: Stream, event: StreamClosed) -> None:
-        can_send = event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
-        is_unprocessed = event.error_code == ErrorCode.REFUSED_STREAM and can_send
+        # A local error would recur on another connection, unless it only says that this connection is closing.
+        is_resendable = event.local_error is None or isinstance(event.local_error, nghttp2.ConnectionClosingError)
+        is_unprocessed = event.error_code == ErrorCode.REFUSED_STREAM and is_resendable
         is_overdue = stream.has_deadline and stream.deadline <= self._loop.time()
         self._retry_or_fail(stream, status_of_closed(event, is_overdue=is_overdue), is_unprocessed=is_unprocessed)
 
@@ -277,7 +294,7 @@ class ClientSession(ClientSending[Stream]):
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM and event.debug_data == b"too_many_pings":
             self.next_keepalive_seconds *= 2  # gRPC requires this of its clients
 
-        self._retire()
+        self._retire()  # first, so that the retries below go to another connection
         unprocessed = [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]
         for stream_id in unprocessed:
             stream = self.streams.pop(stream_id, None)
@@ -286,7 +303,7 @@ class ClientSession(ClientSending[Stream]):
             nghttp2.reset(self.connection, stream_id, ErrorCode.CANCEL)
             details = self._goaway_text or "the server is closing the connection and did not process the call"
             self._retry_or_fail(stream, (Code.UNAVAILABLE, details), is_unprocessed=True)
-        self.drain()
+        self.drain()  # closes the connection if no call is left
 
     def _on_pong(self, event: PingAcknowledged) -> None:
         self.pong(event.opaque_data)

@@ -10,7 +10,7 @@ Status: TypeAlias = tuple[Code, str]  # the status code of a call, and its detai
 
 _CODES: Final[dict[int, Code]] = {code.value: code for code in Code}
 
-DEADLINE: Final[Status] = (Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
+DEADLINE_EXCEEDED: Final[Status] = (Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
 NO_TRAILERS: Final[Status] = (Code.INTERNAL, "server closed the stream without sending trailers")
 NO_MESSAGE: Final[Status] = (Code.INTERNAL, "the server ended the call with OK and without a message")
 TWO_MESSAGES: Final[Status] = (Code.INTERNAL, "the server sent more than one message to a unary call")
@@ -73,7 +73,7 @@ def status_of_closed(event: StreamClosed, *, is_overdue: bool) -> Status:
             code = Code.RESOURCE_EXHAUSTED
     # A server may cancel a stream whose deadline has passed before our own timer has fired.
     if code is Code.CANCELLED and is_overdue:
-        return DEADLINE
+        return DEADLINE_EXCEEDED
     return code, details
 
 

@@ -7,6 +7,12 @@ Finishing has two steps. `is_transfer_done` is set when nothing more is sent or 
 caller may see the status. They usually coincide. But if a server sends three messages and its status at once, the
 transfer is done at once, and `code` stays None until the caller has read the third message.
 
+Every way of finishing leads to `end`, which sets `code`:
+
+    the client gives up:    cancel, expire or fail -> reset_and_end -> end
+    the server responds:    on_trailers -> end
+    the stream is lost:     the session calls end
+
 Several tasks may wait for the same stream, and cancelling one must not affect the others. Each therefore waits for its
 own future, and all of these are resolved together.
 """
@@ -21,7 +27,7 @@ from typing import Any, Final, final
 from kvstore.errors import Code, KvError
 from kvstore.rpc.client.nghttp2 import ErrorCode, Headers
 from kvstore.rpc.client.sending import ClientSending
-from kvstore.rpc.client.status import DEADLINE, Status
+from kvstore.rpc.client.status import DEADLINE_EXCEEDED, Status
 from kvstore.rpc.lazy_log import LazyLogger
 from kvstore.rpc.wire import framing, metadata
 from kvstore.rpc.wire.deadlines import NO_BUCKET, Deadlines
@@ -47,13 +53,13 @@ class Method:
     path: str
     fixed_headers: Headers  # the request headers that are always the same
     fixed_header_bytes: int
-    serialize: Callable[[Any], bytes] | None
-    deserialize: Callable[[bytes], Any] | None
+    serialize: Callable[[Any], bytes] | None  # None if the requests are bytes already
+    deserialize: Callable[[bytes], Any] | None  # None if the responses are returned as bytes
     receive_bytes_max: int  # the size limit of one response message
     loop: asyncio.AbstractEventLoop
     deadlines: Deadlines
     start_call: Callable[["Stream"], None]  # assigns a stream to a connection, or queues it until there is one
-    waiting: dict["Stream", None]  # the channel's streams that are waiting for a connection
+    waiting: dict["Stream", None]  # an ordered set of the channel's streams that are waiting for a connection
 
 
 class Stream(ABC):
@@ -100,13 +106,13 @@ class Stream(ABC):
         self.is_half_closed = False  # the client has finished sending
 
         # The deadline
-        self.timeout = timeout
-        self.deadline = 0.0
+        self.timeout = timeout  # in seconds; None if there is no limit
+        self.deadline = 0.0  # on the event loop's clock; valid only if `has_deadline`
         self.deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
 
         # The connection
         self.session: ClientSending[Stream] | None = None  # None while the call waits for a connection
-        self.stream_id = 0
+        self.stream_id = 0  # assigned together with `session`
         self.fails_fast = not wait_for_ready
         self.has_waited = False  # the call was queued or retried, so a part of its timeout is used up
         self.has_retried = False
@@ -135,6 +141,7 @@ class Stream(ABC):
 
     @property
     def has_deadline(self) -> bool:
+        """Whether the deadline's timer is running. It stops when the transfer is done."""
         return self.deadline_bucket != NO_BUCKET
 
     # For the caller's side
@@ -144,7 +151,7 @@ class Stream(ABC):
         timeout = self.timeout
         if timeout is not None:
             if timeout <= 0:
-                self.end(*DEADLINE)
+                self.end(*DEADLINE_EXCEEDED)
                 return
             self.deadline = method.loop.time() + timeout
             self.deadline_bucket = method.deadlines.add(self, self.deadline)
@@ -163,11 +170,13 @@ class Stream(ABC):
         """Return a future that resolves when the response headers arrive or the call finishes."""
         future = self.method.loop.create_future()
         if self.header_waiters is None:
-            self.header_waiters = []
-        self.header_waiters.append(future)
+            self.header_waiters = [future]
+        else:
+            self.header_waiters.append(future)
         return future
 
     def cancel(self, details: str = LOCALLY_CANCELLED) -> bool:
+        """Cancel the call. Return False if it had already finished."""
         if self.is_finished:
             return False
         self.is_locally_cancelled = True
@@ -179,6 +188,7 @@ class Stream(ABC):
         if self.is_locally_cancelled:
             return asyncio.CancelledError()
 
+        # Imported late, because importing grpc is slow.
         from kvstore.rpc.client.grpc_types import STATUS, AioRpcError, metadata_of
 
         assert self.code is not None
@@ -191,6 +201,7 @@ class Stream(ABC):
         )
 
     def debug_string(self) -> str:
+        """Describe the status in the format of grpcio's `debug_error_string`."""
         assert self.code is not None
         origin = "received from peer" if self.trailers else "of the channel"
         return f'UNKNOWN:Error {origin} {{grpc_status:{self.code.value}, grpc_message:"{self.details}"}}'
@@ -211,6 +222,7 @@ class Stream(ABC):
 
     async def write(self, request: Any) -> None:
         """Send a request, and wait while the stream's send queue is full. Raises the call's error if it has failed."""
+        # Wait for a connection.
         while self.session is None and not self.is_transfer_done:
             await self.waiter()
         if self.is_transfer_done:
@@ -218,23 +230,26 @@ class Stream(ABC):
 
         body = self.frame_or_fail(request)
         session = self.session
-        if body is None or session is None:
+        if body is None or session is None:  # the serializer failed; `session` is tested only for the type checker
             raise self._write_error()
         if not session.send(self.stream_id, body):
             return  # the peer has closed the stream; reading reports the status
 
+        # Wait for room in the send queue.
         while not self.is_transfer_done and session.is_full(self.stream_id):
             session.blocked_writers[self.stream_id] = self.wake
             await self.waiter()
-        if self.code is not None and self.code is not OK:
+        has_failed = self.code is not None and self.code is not OK
+        if has_failed:
             raise self.error()
 
     def _write_error(self) -> BaseException:
-        if self.code is None or self.code is OK:
-            return asyncio.InvalidStateError(FINISHED)
-        return self.error()
+        """Return the exception for a write that comes after the transfer is done."""
+        has_failed = self.code is not None and self.code is not OK
+        return self.error() if has_failed else asyncio.InvalidStateError(FINISHED)
 
     def half_close(self) -> None:
+        """Tell the server that no more requests follow."""
         if not self.is_half_closed:
             self.is_half_closed = True
             if self.session is not None and not self.is_transfer_done:
@@ -302,6 +317,7 @@ class Stream(ABC):
         return deframer.feed(data)
 
     def wake(self) -> None:
+        """Resolve the futures that `waiter` has returned."""
         waiters = self.waiters
         if waiters is not None:
             self.waiters = None
@@ -313,7 +329,7 @@ class Stream(ABC):
 
     def expire(self) -> None:
         """Called by `Deadlines` when the call's deadline has passed."""
-        self.reset_and_end(*DEADLINE)
+        self.reset_and_end(*DEADLINE_EXCEEDED)
 
     def fail(self, error: KvError) -> None:
         self.reset_and_end(error.code, error.message)
@@ -330,7 +346,7 @@ class Stream(ABC):
 
     def end(self, code: Code, details: str, trailers: Headers = ()) -> None:
         """Report the status to the caller. Only the first status counts."""
-        if self.code is not None:
+        if self.code is not None:  # `is_finished`, inlined because this runs for every call
             return
         self.code = code
         self.details = details

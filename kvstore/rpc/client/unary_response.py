@@ -4,7 +4,7 @@ from typing import Any, final
 
 from kvstore.errors import Code, KvError
 from kvstore.rpc.client.nghttp2 import Headers
-from kvstore.rpc.client.status import DEADLINE, NO_MESSAGE, TWO_MESSAGES, Status
+from kvstore.rpc.client.status import DEADLINE_EXCEEDED, NO_MESSAGE, TWO_MESSAGES, Status
 from kvstore.rpc.client.stream import OK, Method, Stream
 from kvstore.rpc.lazy_log import LazyLogger
 from kvstore.rpc.wire.framing import PREFIX_BYTES
@@ -51,7 +51,7 @@ class UnaryResponse(Stream):
             self.deadline_bucket = self.method.deadlines.add(self, self.deadline)
             self.wake()
         else:
-            self.reset_and_end(*DEADLINE)
+            self.reset_and_end(*DEADLINE_EXCEEDED)
 
     def on_data(self, data: bytes) -> int:
         size = len(data)

@@ -74,7 +74,7 @@ class Connection:
         self._schedule_flush = schedule_flush
         self.owes_bandwidth_ack = False  # the session must call `acknowledge_bandwidth_ping` soon
 
-        self._partial_frame = b""
+        self._partial_frame = b""  # the start of a frame whose rest has not arrived
         self._expected_kind = SETTINGS  # the only frame type that may come next, or _ANY_KIND
         self._partial_block = PartialHeaderBlock()
 
@@ -91,21 +91,22 @@ class Connection:
         if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
             raise Violation("the client is not reading its responses", Reason.ENHANCE_YOUR_CALM)
 
-        offset = 0
-        if len(self._partial_frame) >= FRAME_PREFIX_BYTES:
-            # Complete the partial frame separately, to avoid copying all of `data`. If `data` is too short for
-            # that, `offset` lies beyond its end, and all of it joins the partial frame.
-            size_and_kind, _, _ = _unpack_frame_prefix(self._partial_frame, 0)
-            frame_bytes = FRAME_PREFIX_BYTES + (size_and_kind >> 8)
-            offset = frame_bytes - len(self._partial_frame)  # where that frame ends in `data`
-            self._read_frames(self._partial_frame + data[:offset], 0, receiver)
-        elif self._partial_frame:
-            data = self._partial_frame + data
-        if offset < len(data):
-            self._read_frames(data, offset, receiver)
+        if len(self._partial_frame) < FRAME_PREFIX_BYTES:  # there is no partial frame, or its size is still unknown
+            if self._partial_frame:
+                data = self._partial_frame + data
+            self._partial_frame = self._read_frames(data, 0, receiver)
+            return
 
-    def _read_frames(self, data: bytes, offset: int, receiver: Receiver) -> None:
-        """Process the frames in data[offset:], and replace `_partial_frame` with the bytes that are left over."""
+        # Complete the partial frame separately, to avoid copying all of `data`.
+        size_and_kind, _, _ = _unpack_frame_prefix(self._partial_frame, 0)
+        frame_bytes = FRAME_PREFIX_BYTES + (size_and_kind >> 8)
+        missing_bytes = frame_bytes - len(self._partial_frame)
+        self._partial_frame = self._read_frames(self._partial_frame + data[:missing_bytes], 0, receiver)
+        if len(data) > missing_bytes:
+            self._partial_frame = self._read_frames(data, missing_bytes, receiver)
+
+    def _read_frames(self, data: bytes, offset: int, receiver: Receiver) -> bytes:
+        """Process the complete frames in data[offset:], and return the bytes that are left over."""
         end = len(data)
         while end - offset >= FRAME_PREFIX_BYTES:
             size_and_kind, flags, stream_id = _unpack_frame_prefix(data, offset)
@@ -114,24 +115,27 @@ class Connection:
             if size > PAYLOAD_BYTES_MAX:
                 raise Violation(f"a frame of {size} bytes", Reason.FRAME_SIZE_ERROR)
 
-            start = offset + FRAME_PREFIX_BYTES
-            if start + size > end:
+            payload_start = offset + FRAME_PREFIX_BYTES
+            payload_end = payload_start + size
+            if payload_end > end:
                 break
-            offset = start + size
+            payload = data[payload_start:payload_end]
+            offset = payload_end
+
             if stream_id > UINT31_MAX:
                 stream_id &= UINT31_MAX  # the reserved bit must be ignored
             if self._expected_kind != _ANY_KIND and kind != self._expected_kind:  # noqa: PLR1714  # faster
                 raise Violation(f"a frame of type {kind} where one of type {self._expected_kind} must come")
 
             if kind == DATA:
-                self.streams.on_data(stream_id, flags, data[start:offset], receiver)
+                self.streams.on_data(stream_id, flags, payload, receiver)
             elif kind == HEADERS and flags == END_HEADERS:  # the usual case: one frame, no padding or priority
-                self.streams.on_header_block(stream_id, flags, data[start:offset], receiver)
+                self.streams.on_header_block(stream_id, flags, payload, receiver)
             elif kind in (HEADERS, CONTINUATION):
-                self._on_header_fragment(kind, stream_id, flags, data[start:offset], receiver)
+                self._on_header_fragment(kind, stream_id, flags, payload, receiver)
             else:
-                self._on_control_frame(kind, stream_id, flags, data[start:offset], receiver)
-        self._partial_frame = data[offset:] if offset < end else b""
+                self._on_control_frame(kind, stream_id, flags, payload, receiver)
+        return data[offset:] if offset < end else b""
 
     def take_output(self) -> bytes:
         """Return the next bytes to write to the socket, and list the streams that they finish in `streams.closed`.
@@ -143,7 +147,7 @@ class Connection:
         if not outbox.finished_streams:
             return data
 
-        open_requests = self.streams.open_requests
+        open_requests = self.streams.receive_window_used  # its keys are the streams on which the client may send
         if open_requests:
             for stream_id in outbox.finished_streams:
                 if stream_id in open_requests:  # the response is complete, so tell the client to stop sending
@@ -162,7 +166,7 @@ class Connection:
 
     def discard(self) -> None:
         """Free the queued data after the socket has closed."""
-        self.outbox.discard()
+        self.outbox.close()
         self._schedule_flush = None
 
     def _reset_to_free_memory(self, stream_id: int) -> None:
@@ -209,6 +213,7 @@ class Connection:
             self._expected_kind = CONTINUATION
 
     def _on_control_frame(self, kind: int, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
+        """Process a frame without headers or data. Window updates and the client's pings are normal, so not charged."""
         check_control_frame(kind, stream_id, payload)
         if kind == WINDOW_UPDATE:
             self._on_window_update(stream_id, int.from_bytes(payload, "big") & UINT31_MAX)
@@ -217,14 +222,14 @@ class Connection:
                 self.owes_bandwidth_ack = True  # acknowledged later, because a prompt reply provokes the next ping
             else:
                 self.outbox.send_frame(PING, ACK, CONNECTION_ID, payload)
-            receiver.on_ping()
+            receiver.on_ping()  # the receiver limits the rate of pings
         else:
             self._on_rare_frame(kind, stream_id, flags, payload, receiver)
 
     def _on_rare_frame(self, kind: int, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
         """Charge a frame to the flood limit, and process it. A frame of an unknown type is ignored."""
         self._flood_limit.charge(useless_frames=1)
-        if kind == PING:
+        if kind == PING and flags & ACK:
             receiver.on_pong(payload)
         elif kind == RST_STREAM:
             self.streams.on_reset_by_client(stream_id)

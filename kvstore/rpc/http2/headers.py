@@ -2,7 +2,11 @@
 
 A client sends the same few headers repeatedly, mostly as identical bytes; only gRPC's timeout and the idempotency key
 differ between calls. These two are therefore split off, and each connection caches the result for the remaining
-headers. If the key comes last and is not indexed, as from our own client, the rest of the block is not even decoded.
+headers. If the key comes last and is not indexed, as from our own client, the rest of the block is not even decoded:
+
+    the headers that every call repeats | a key prefix | the key's value
+
+"Key" always means the idempotency key here. KEY_PREFIXES lists the ways in which HPACK can encode its header's name.
 """
 
 from typing import Final, final
@@ -36,37 +40,38 @@ class HeaderDecoder:
 
     def __init__(self) -> None:
         self._decoder = Decoder()
+
+        # The two caches.
         self._by_block: dict[bytes, CallHeaders] = {}  # a cache by encoded block, which saves the decoding
         self._fields_by_headers: dict[tuple[Header, ...], SharedFields] = {}  # a cache that saves the validation
         self._cached_bytes = 0  # the size of both caches
-        self._last_fields = SharedFields([])
+
+        # What earlier calls looked like, since the next call is probably similar.
+        self._last_fields = SharedFields([])  # those of the last block that was decoded in full
         self._key_prefix: bytes | None = None  # the entry of KEY_PREFIXES that this client has been seen to use
         self._timeout_position = 0  # where the next header list probably has its timeout
 
     def read(self, block: bytes) -> CallHeaders:
-        """Decode a header block in the cheapest of three ways. Raises Violation.
-
-        1. The same bytes have come before, so the cached result is returned.
-        2. The bytes are a cached block followed by an idempotency key, so only the key is decoded.
-        3. The block is decoded in full. It is then cached for the first two ways, unless it has changed the HPACK
-           table, because the same bytes would mean something else next time.
-        """
+        """Decode a header block in the cheapest of three ways, which are inlined for speed. Raises Violation."""
+        # 1. The same bytes have come before.
         cached = self._by_block.get(block)
         if cached is not None:
             return cached
 
+        # 2. A cached block is followed by a key, so only the key is decoded.
         if self._key_prefix is not None:
             before_key, _, encoded_key = block.rpartition(self._key_prefix)
             keyless = self._by_block.get(before_key)
             if before_key and keyless is not None and is_short_string(encoded_key):
                 return CallHeaders(keyless.fields, keyless.timeout, decode_short_string(encoded_key))
 
-        table_changes = self._decoder.changes
+        # 3. Decode everything. A block that changes the HPACK table must be decoded each time, so it is not cached.
+        changes_before = self._decoder.changes
         headers = self._decoder.decode(block)
-        last_name = headers[-1][0] if headers else None  # read now, because `_split_headers` removes headers
-        call_headers = self._split_headers(headers)
-        if self._decoder.changes == table_changes:
-            self._cache(block, call_headers, last_name)
+        ends_with_key = len(headers) > 0 and headers[-1][0] == IDEMPOTENCY_HEADER
+        call_headers = self._split_headers(headers)  # removes the key from `headers`
+        if self._decoder.changes == changes_before:
+            self._cache(block, call_headers, ends_with_key)
         else:
             self._by_block.clear()  # the cached blocks refer to the old HPACK table
         if self._cached_bytes > CACHE_BYTES_MAX:
@@ -78,14 +83,14 @@ class HeaderDecoder:
         self._fields_by_headers = {}
         self._cached_bytes = 0
 
-    def _cache(self, block: bytes, call_headers: CallHeaders, last_name: bytes | None) -> None:
+    def _cache(self, block: bytes, call_headers: CallHeaders, ends_with_key: bool) -> None:
         """Cache a block, if it has no idempotency key or ends with its only one."""
         if not call_headers.key:
             self._by_block[block] = call_headers
             self._cached_bytes += len(block) + ENTRY_BYTES
             return
         has_second_key = IDEMPOTENCY_HEADER in call_headers.fields.by_name
-        if last_name == IDEMPOTENCY_HEADER and not has_second_key:
+        if ends_with_key and not has_second_key:
             self._cache_without_key(block, call_headers)
 
     def _cache_without_key(self, block: bytes, call_headers: CallHeaders) -> None:
@@ -105,12 +110,17 @@ class HeaderDecoder:
         """Remove the timeout and the idempotency key from the list, and look up the remaining fields."""
         position = self._timeout_position
         is_at_usual_position = position < len(headers) and headers[position][0] == _TIMEOUT_HEADER
+        if not is_at_usual_position:
+            position = _count_headers_before_timeout(headers)
+            self._timeout_position = position
+
         timeout = None
-        if is_at_usual_position or self._seek_timeout(headers):
-            _, timeout = headers[self._timeout_position]
+        has_timeout = position < len(headers)
+        if has_timeout:
+            _, timeout = headers[position]
             # An overlong timeout is invalid. It is left in the list, so that it counts towards the size limit.
             if len(timeout) < _OVERLONG_TIMEOUT_BYTES:
-                del headers[self._timeout_position]
+                del headers[position]
 
         # If the remaining headers are those of the previous call, there is no key to remove and nothing to look up.
         if headers == self._last_fields.headers:
@@ -119,17 +129,18 @@ class HeaderDecoder:
         self._last_fields = self._fields_by_headers.get(tuple(headers)) or self._validate_and_cache(headers)
         return CallHeaders(self._last_fields, timeout, key)
 
-    def _seek_timeout(self, headers: list[Header]) -> bool:
-        """Move `_timeout_position` to the first timeout, and return whether there is one."""
-        self._timeout_position = 0
-        for name, _ in headers:
-            if name == _TIMEOUT_HEADER:
-                return True
-            self._timeout_position += 1
-        return False
-
     def _validate_and_cache(self, headers: list[Header]) -> SharedFields:
         fields = SharedFields(headers)
         self._fields_by_headers[tuple(headers)] = fields
         self._cached_bytes += fields.size
         return fields
+
+
+def _count_headers_before_timeout(headers: list[Header]) -> int:
+    """Count the headers up to the first timeout, or all of them if there is none."""
+    count = 0
+    for name, _ in headers:
+        if name == _TIMEOUT_HEADER:
+            break
+        count += 1
+    return count

@@ -45,8 +45,8 @@ _LENGTH_MASK: Final = 0x7F
 _CONTINUES: Final = 0x80
 _DIGIT_MASK: Final = 0x7F
 
-# `Decoder.decode` handles an instruction inline only if its bytes are below these bounds. That is the case if its index
-# fits into the first byte, and its Huffman-coded value, if any, is shorter than 16 bytes.
+# Exclusive upper bounds for the bytes that `Decoder.decode` handles inline: an index must fit into the first byte, and
+# a Huffman-coded value must be shorter than 16 bytes. The lower bound is the bare flag, whose index or length is 0.
 _INDEXED_END: Final = _INDEXED | _INDEXED_MASK
 _INSERTED_END: Final = _INSERTED | _INSERTED_MASK
 _SHORT_HUFFMAN_END: Final = _HUFFMAN | 16
@@ -66,11 +66,16 @@ def encode(headers: Headers) -> bytes:
     for name, value in headers:
         if index := _INDEX_BY_HEADER.get((name, value)):
             parts.append(bytes([_INDEXED | index]))
-        elif index := _INDEX_BY_NAME.get(name):
-            parts += [_encode_integer(index, _LITERAL_MASK), _encode_integer(len(value), _LENGTH_MASK), value]
+            continue
+
+        if name_index := _INDEX_BY_NAME.get(name):
+            parts.append(_encode_integer(name_index, _LITERAL_MASK))
         else:
             name_length = _encode_integer(len(name), _LENGTH_MASK)
-            parts += [_NEW_NAME, name_length, name.lower(), _encode_integer(len(value), _LENGTH_MASK), value]
+            parts += [_NEW_NAME, name_length, name.lower()]
+        value_length = _encode_integer(len(value), _LENGTH_MASK)
+        parts.append(value_length)
+        parts.append(value)
     return b"".join(parts)
 
 
@@ -109,13 +114,13 @@ class Decoder:
         """Decode a header block. The two commonest instructions are handled inline, for speed. Raises Violation."""
         headers: list[Header] = []
         table = self._table
-        offset = 0
+        offset = 0  # where the next instruction starts; a local is faster than `self._offset`
         end = len(block)
 
         try:
             while offset < end:
                 first_byte = block[offset]
-                is_small_index = _INDEXED < first_byte < _INDEXED_END
+                is_small_index = _INDEXED < first_byte < _INDEXED_END  # an index from 1 to 126
                 if is_small_index:
                     headers.append(table[first_byte & _INDEXED_MASK])
                     offset += 1
@@ -124,9 +129,9 @@ class Decoder:
                 if len(headers) > HEADERS_MAX:  # the block is refused below, so skip the costlier instructions
                     break
 
-                inserts_known_name = _INSERTED < first_byte < _INSERTED_END
+                inserts_known_name = _INSERTED < first_byte < _INSERTED_END  # the name's index is from 1 to 62
                 inserts_short_value = inserts_known_name and _HUFFMAN < block[offset + 1] < _SHORT_HUFFMAN_END
-                if inserts_short_value:  # such as a timeout
+                if inserts_short_value:  # 1 to 15 Huffman-coded bytes, such as a timeout
                     name, _ = table[first_byte & _INSERTED_MASK]
                     size = block[offset + 1] & _LENGTH_MASK
                     start = offset + 2
@@ -136,10 +141,10 @@ class Decoder:
                     self._insert(header)
                 else:
                     offset = self._read_instruction(block, offset, headers)
-        except IndexError:
+        except IndexError:  # from `block` if it is truncated, or from `table`
             raise _invalid("no end, or an index beyond the table") from None
 
-        if offset > end:
+        if offset > end:  # the last string is truncated, which slicing does not report
             raise _invalid("no end")
         if len(headers) > HEADERS_MAX:
             raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
@@ -158,14 +163,18 @@ class Decoder:
             headers.append(header)
             self._insert(header)
         elif first_byte & _RESIZE:
-            self._table_bytes_max = self._read_integer(block, _RESIZE_MASK)
-            is_late = len(headers) > 0 or self._offset > _RESIZE_OFFSET_MAX
-            if is_late or self._table_bytes_max > TABLE_BYTES_MAX:
-                raise _invalid("a size of the table that is too large or comes too late")
-            self._on_table_changed()
+            self._read_resize(block, follows_header=len(headers) > 0)
         else:  # a literal that is not added to the table
             headers.append(self._read_literal(block, _LITERAL_MASK))
         return self._offset
+
+    def _read_resize(self, block: bytes, follows_header: bool) -> None:
+        """Apply a new size limit of the dynamic table, which is valid only at the start of a block."""
+        self._table_bytes_max = self._read_integer(block, _RESIZE_MASK)
+        is_late = follows_header or self._offset > _RESIZE_OFFSET_MAX
+        if is_late or self._table_bytes_max > TABLE_BYTES_MAX:
+            raise _invalid("a size of the table that is too large or comes too late")
+        self._on_table_changed()
 
     def _insert(self, header: Header) -> None:
         """Make the header the newest entry of the dynamic table."""

@@ -3,6 +3,7 @@
 Small data that fits the client's windows is framed immediately. Other data waits in a queue per stream, without being
 copied. The queues are served round-robin, one frame at a time. Trailers wait only for the data before them.
 
+A stream is open while it has an entry in `send_windows`. `Streams` adds the entry when the request arrives.
 Sending on a closed stream is not an error and has no effect.
 """
 
@@ -34,11 +35,15 @@ from kvstore.rpc.http2.hpack import NO_TABLE, encode
 from kvstore.rpc.wire.metadata import Headers
 
 FRAMED_BYTES_MAX: Final = 256 * 1024  # maximum bytes of unsent frames; further data stays in the stream queues
+# The headers of every gRPC response, and the trailers of a successful one.
 RESPONSE: Final[Headers] = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 OK: Final[Headers] = ((b"grpc-status", b"0"),)
 
-# Precomputed parts of a unary response. Before the message come the RESPONSE headers, the DATA frame header and the
-# gRPC length prefix; after it come the trailers.
+# A small unary response is three frames, in which only the stream ID, the sizes and the message vary:
+#
+#     HEADERS (RESPONSE) | DATA (gRPC prefix, message) | HEADERS (OK)
+#
+# The rest is precomputed. In a Struct format, "x" is a zero byte that takes no argument.
 _RESPONSE_BLOCK: Final = encode(RESPONSE)
 _OK_BLOCK: Final = encode(OK)
 _STREAM_ID_OFFSET: Final = 5  # a frame starts with its size, type and flags, which are the same for every call
@@ -46,7 +51,8 @@ _RESPONSE_START: Final = frame(HEADERS, END_HEADERS, 0, _RESPONSE_BLOCK)[:_STREA
 _OK_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_BLOCK)[:_STREAM_ID_OFFSET]
 _pack_before_message: Final = Struct(
     f">5sI{len(_RESPONSE_BLOCK)}s"  # the HEADERS frame: start, stream ID, header block
-    "xHxxI"  # the DATA frame's header: size (three bytes), type and flags (both 0), stream ID
+    "xH"  # the DATA frame's size in three bytes, of which a small frame needs two
+    "xxI"  # the DATA frame's type (0), flags (0) and stream ID
     "xI"  # the gRPC prefix: compression flag (0), message length
 ).pack
 _pack_after_message: Final = Struct(f">5sI{len(_OK_BLOCK)}s").pack  # the HEADERS frame with the trailers
@@ -117,7 +123,14 @@ class Outbox:
         """Send the complete response of a successful unary gRPC call."""
         size = len(message) + _MESSAGE_PREFIX_BYTES
         if self._can_frame_now(stream_id, size) and not self.must_confirm_table_size:
-            front = _pack_before_message(_RESPONSE_START, stream_id, _RESPONSE_BLOCK, size, stream_id, len(message))
+            front = _pack_before_message(
+                _RESPONSE_START,  # the HEADERS frame
+                stream_id,
+                _RESPONSE_BLOCK,
+                size,  # the DATA frame
+                stream_id,
+                len(message),  # the gRPC prefix
+            )
             frames = front + message + _pack_after_message(_OK_START, stream_id, _OK_BLOCK)
             self._frames.append(frames)
             self.framed_bytes += len(frames)
@@ -156,7 +169,7 @@ class Outbox:
                 queue.trailers = headers
             return
 
-        was_open = self.drop(stream_id)
+        was_open = self.drop_stream(stream_id)
         if was_open:
             if headers:
                 self._send_header_block(stream_id, encode(headers), END_STREAM)
@@ -176,7 +189,7 @@ class Outbox:
         self._frames.append(encoded)
         self.framed_bytes += len(encoded)
 
-    def drop(self, stream_id: int) -> bool:
+    def drop_stream(self, stream_id: int) -> bool:
         """Drop a stream and its queued data. Return whether it was open."""
         queue = self._queues.pop(stream_id, None)
         if queue is not None:
@@ -188,23 +201,27 @@ class Outbox:
                 self._round_robin = deque([queued_id for queued_id in self._round_robin if queued_id in self._queues])
         return self.send_windows.pop(stream_id, None) is not None
 
-    def discard(self) -> None:
+    def close(self) -> None:
         """Drop all queues after the connection closes. Also drop the `abort` callback to break a reference cycle."""
         self._abort = _ignore
         for stream_id in list(self._queues):
-            self.drop(stream_id)
+            self.drop_stream(stream_id)
         self.send_windows.clear()
 
     def adjust_window(self, stream_id: int, size: int) -> None:
         """Change the window of a stream or of the connection. `size` may be negative. Raises Violation."""
-        window = 0
         if stream_id == CONNECTION_ID:
-            window = self._connection_window = self._connection_window + size
+            window = self._connection_window + size
+            self._connection_window = window
         elif stream_id in self.send_windows:
-            window = self.send_windows[stream_id] = self.send_windows[stream_id] + size
+            window = self.send_windows[stream_id] + size
+            self.send_windows[stream_id] = window
             if stream_id in self._stalled:
                 self._stalled.remove(stream_id)
                 self._round_robin.append(stream_id)
+        else:
+            return  # the stream has closed
+
         if window > UINT31_MAX:
             raise Violation("a window is too large", Reason.FLOW_CONTROL_ERROR)
 
@@ -219,7 +236,8 @@ class Outbox:
         """Whether there are frames, or queued data that flow control may let through."""
         if self.framed_bytes > 0:
             return True
-        return len(self._queues) > len(self._stalled) and self._connection_window > 0
+        has_unstalled_queue = len(self._queues) > len(self._stalled)
+        return has_unstalled_queue and self._connection_window > 0
 
     def take(self) -> bytes:
         """Return the frames that flow control allows. If there are many, the rest is left for the next call."""
@@ -262,7 +280,7 @@ class Outbox:
         """Frame the next part of a stream's queue."""
         queue = self._queues.get(stream_id)
         if queue is None:
-            return
+            return  # the stream was dropped while it waited for its turn
 
         size = min(queue.size, self.send_windows[stream_id], self._connection_window, PAYLOAD_BYTES_MAX)
         if size <= 0:
@@ -283,14 +301,15 @@ class Outbox:
         """Add the header of a DATA frame, whose payload must follow."""
         self._connection_window -= size
         self.send_windows[stream_id] -= size
-        self._frames.append(FRAME_PREFIX.pack(size << 8 | DATA, NO_FLAGS, stream_id))
+        size_and_kind = size << 8 | DATA  # three bytes of size and one of frame type are packed as one integer
+        self._frames.append(FRAME_PREFIX.pack(size_and_kind, NO_FLAGS, stream_id))
         self.framed_bytes += FRAME_PREFIX_BYTES + size
 
     def _send_header_block(self, stream_id: int, block: bytes, flags: int) -> None:
         """Send a header block, in several frames if necessary."""
         if self.must_confirm_table_size:
             self.must_confirm_table_size = False
-            block = NO_TABLE + block
+            block = NO_TABLE + block  # we use no dynamic table, and a size of 0 is within any limit
 
         kind = HEADERS
         while len(block) > PAYLOAD_BYTES_MAX:

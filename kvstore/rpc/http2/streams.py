@@ -2,6 +2,9 @@
 
     HEADERS --> both sides may send --END_STREAM--> only the server may send --the response is written--> closed
 
+Each side may send while its flow-control window has an entry: the client's in `receive_window_used`, and the server's
+in `outbox.send_windows`.
+
 A reset from either side closes a stream at any point. Receive windows are reopened as soon as data is read, so the
 receiver must bound what it buffers. Frames that cost work but carry no request are charged to the flood limit.
 """
@@ -63,11 +66,11 @@ class Streams:
         self._connection_update_bytes = options.connection_window_bytes // 2
         self._connection_window_used = 0  # bytes received since the connection's window was last reopened
         # For each stream that the client may still send on: bytes received since the stream's last WINDOW_UPDATE.
-        self.open_requests: dict[int, int] = {}
+        self.receive_window_used: dict[int, int] = {}
         self._content_bytes_left: dict[int, int] = {}  # bytes still expected on streams with a content-length
 
     def _client_may_send(self, stream_id: int) -> bool:
-        return stream_id in self.open_requests
+        return stream_id in self.receive_window_used
 
     def _server_may_send(self, stream_id: int) -> bool:
         return stream_id in self._outbox.send_windows
@@ -97,14 +100,18 @@ class Streams:
             return
 
         self._highest_opened_id = stream_id
-        has_room = len(outbox.send_windows) < self._streams_max and stream_id <= self.highest_allowed_id
-        if not fields.is_request or not has_room:
-            self._flood_limit.charge(useless_frames=1)
-            self._send_reset(stream_id, Reason.REFUSED_STREAM if fields.is_request else Reason.PROTOCOL_ERROR)
+        if not fields.is_request:
+            self._refuse(stream_id, Reason.PROTOCOL_ERROR)
+            return
+        has_room = len(outbox.send_windows) < self._streams_max
+        is_after_goaway = stream_id > self.highest_allowed_id
+        if not has_room or is_after_goaway:
+            self._refuse(stream_id, Reason.REFUSED_STREAM)
             return
 
+        # Open the stream in both directions.
         outbox.send_windows[stream_id] = outbox.initial_window
-        self.open_requests[stream_id] = 0
+        self.receive_window_used[stream_id] = 0
         if fields.content_length is not None:
             self._content_bytes_left[stream_id] = fields.content_length
         receiver.on_request(stream_id, call_headers)
@@ -119,18 +126,18 @@ class Streams:
 
     def _on_later_header_block(self, stream_id: int, flags: int, fields: SharedFields, receiver: Receiver) -> None:
         """Process a header block on a stream that has already begun, where only trailers are valid."""
-        if fields.is_trailer and flags & END_STREAM:
+        if fields.is_trailer and flags & END_STREAM:  # trailers, which only end the request
             self.on_data(stream_id, END_STREAM, b"", receiver)
-        elif self._client_may_send(stream_id):
+        elif self._client_may_send(stream_id):  # other headers in the middle of a request
             self.reset_for_mistake(stream_id, Reason.PROTOCOL_ERROR)
-        elif fields.is_request and not self._server_may_send(stream_id):
+        elif fields.is_request and not self._server_may_send(stream_id):  # a new request with an old ID
             raise Violation(f"a request on stream {stream_id}, although stream {self._highest_opened_id} has begun")
-        else:
+        else:  # headers after the end of the request
             self.reset_for_mistake(stream_id, Reason.STREAM_CLOSED)
 
     def on_data(self, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
         """Process a DATA frame: reopen the receive windows, and pass the payload to the receiver."""
-        size = len(payload)
+        size = len(payload)  # padding counts against the windows too
         is_last = flags & END_STREAM != 0
         self._connection_window_used += size
         if self._connection_window_used > self._connection_update_bytes:
@@ -138,7 +145,7 @@ class Streams:
 
         if flags & PADDED:
             payload = unpadded(payload)
-        if stream_id not in self.open_requests:
+        if stream_id not in self.receive_window_used:  # `_client_may_send`, inlined since this runs for every frame
             self._on_unexpected_data(stream_id)
             return
         if self._content_bytes_left:  # rare: gRPC clients send no content-length
@@ -148,10 +155,10 @@ class Streams:
                 return
 
         if is_last:
-            del self.open_requests[stream_id]
+            del self.receive_window_used[stream_id]  # from now on, only the server may send
         else:
-            window_used = self.open_requests[stream_id] + size
-            self.open_requests[stream_id] = window_used
+            window_used = self.receive_window_used[stream_id] + size
+            self.receive_window_used[stream_id] = window_used
             if window_used > self._stream_update_bytes:
                 self._reopen_stream_window(stream_id)
 
@@ -165,8 +172,8 @@ class Streams:
         self._connection_window_used = 0
 
     def _reopen_stream_window(self, stream_id: int) -> None:
-        self._outbox.send_frame(WINDOW_UPDATE, NO_FLAGS, stream_id, uint32(self.open_requests[stream_id]))
-        self.open_requests[stream_id] = 0
+        self._outbox.send_frame(WINDOW_UPDATE, NO_FLAGS, stream_id, uint32(self.receive_window_used[stream_id]))
+        self.receive_window_used[stream_id] = 0
 
     def _on_unexpected_data(self, stream_id: int) -> None:
         """Handle data on a stream on which the client may no longer send.
@@ -188,9 +195,10 @@ class Streams:
         )
         if may_have_crossed_reset:
             return
-        self._latest_reset_by_client = NO_STREAM  # so that further data on the same stream gets no second reset
-        self._flood_limit.charge(useless_frames=1)
-        self._send_reset(stream_id, Reason.STREAM_CLOSED)
+        # The reset below raises `_highest_reset_by_server` to at least this stream. With the exception cleared as well,
+        # further data on the stream counts as legal, and gets no second reset.
+        self._latest_reset_by_client = NO_STREAM
+        self._refuse(stream_id, Reason.STREAM_CLOSED)
 
     def _count_against_length(self, stream_id: int, size: int, is_last: bool) -> bool:
         """Count received bytes, and return whether they agree with the stream's content-length."""
@@ -220,12 +228,17 @@ class Streams:
         self._flood_limit.charge(useless_frames=1)
         self.reset(stream_id, reason)
 
+    def _refuse(self, stream_id: int, reason: Reason) -> None:
+        """Send a reset for a stream that is not open, and charge that to the flood limit."""
+        self._flood_limit.charge(useless_frames=1)
+        self._send_reset(stream_id, reason)
+
     def _send_reset(self, stream_id: int, reason: Reason) -> None:
         self._highest_reset_by_server = max(self._highest_reset_by_server, stream_id)
         self._outbox.send_frame(RST_STREAM, NO_FLAGS, stream_id, uint32(int(reason)))
 
     def _close_stream(self, stream_id: int) -> None:
-        self.open_requests.pop(stream_id, None)
+        self.receive_window_used.pop(stream_id, None)
         self._content_bytes_left.pop(stream_id, None)
-        if self._outbox.drop(stream_id):
+        if self._outbox.drop_stream(stream_id):
             self.closed.append(stream_id)

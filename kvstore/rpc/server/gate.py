@@ -4,12 +4,17 @@
     CallAdmission(gate, handler, counts).deliver(calls)     # for a unary method
     StreamAdmission(gate, factory).open(stream)             # for a bidirectional method
 
-The checks are hooks in the server's `Rules`, and this module runs them in the right order:
+The checks are hooks in the server's `Rules`. A unary call passes them in this order:
 
     audit       records a request, and may refuse one that it cannot record
     limiter     refuses or postpones a call if its client sends too many
     diversion   refuses a request while this member is unfit to serve it, so that the client tries another member
     guard       checks the caller's permissions
+
+The limiter and the guard return the calls that may proceed now. Their last argument is a callback for the calls that
+they postpone, so each call takes the next step only once.
+
+A stream has another order: diversion, guard, audit, and then the quota of open streams.
 """
 
 import asyncio
@@ -50,7 +55,7 @@ class Gate:
         self.rules = rules
         self.method = method
         self._is_declared = rules.declares(method)
-        self.audit = rules.audit(method)
+        self.audit = rules.audit(method)  # None if the method is not audited
 
     def refusal(self) -> KvError | None:
         """Return why the method is refused, or None. A method without declared permissions is always refused."""
@@ -79,25 +84,26 @@ class CallAdmission:
         gate = self._gate
         self._counts.started += len(calls)
         if gate.audit is not None and not is_inner:
-            calls = gate.audit.calls(calls)
+            calls = gate.audit.calls(calls)  # those that it admits, wrapped to record their outcomes
 
         limiter = gate.rules.limiter
         if limiter is not None and not is_inner:
-            calls = limiter.admit(gate.method, calls, self._deliver_within_rate)
+            calls = limiter.admit(gate.method, calls, self._measure_and_admit)  # postponed calls reach step 2 later
             if not calls:
                 return
-        self._deliver_within_rate(calls)
+        self._measure_and_admit(calls)
 
-    def _deliver_within_rate(self, calls: list[Call]) -> None:
-        """Step 2: check the method's availability, the member's fitness and the callers' permissions."""
+    def _measure_and_admit(self, calls: list[Call]) -> None:
+        """Step 2: start timing and tracing the calls, run the remaining checks, and call the handler."""
         gate = self._gate
         rules = gate.rules
+        # Timing and tracing come first, so that they include the calls that are refused below.
         if self._counts.durations is not None:
             record_duration = _start_measuring(self._counts.durations)
             calls = [WatchedCall(call, record_duration) for call in calls]
-        trace = rules.watched
-        if trace is not None:
-            calls = trace(gate.method, calls)
+        wrap_for_tracing = rules.watched
+        if wrap_for_tracing is not None:
+            calls = wrap_for_tracing(gate.method, calls)
 
         error = gate.refusal()
         if error is not None:
@@ -108,7 +114,7 @@ class CallAdmission:
         if rules.diversion is not None and rules.diversion.is_on:
             calls = self._fail_diverted(calls)
         if rules.guard is not None and rules.guard.is_on:
-            calls = rules.guard.admit(gate.method, calls, self._handler)
+            calls = rules.guard.admit(gate.method, calls, self._handler)  # postponed calls reach the handler later
         handle(calls, self._handler)
 
     def _fail_diverted(self, calls: list[Call]) -> list[Call]:
@@ -130,7 +136,7 @@ def _start_measuring(durations: Histogram) -> Callable[[KvError | None], None]:
 
 
 def handle(calls: list[Call], handler: CallHandler) -> None:
-    """Pass admitted calls to their handler."""
+    """Pass admitted calls to their handler, and fail them all if it raises."""
     try:
         handler(calls)
     except Exception:  # a bug in a handler must not leave its callers waiting
@@ -171,7 +177,8 @@ class StreamAdmission:
         method = self._gate.method
         with ExitStack() as cleanup:
             try:
-                cleanup.enter_context(rules.open_stream(method, stream))
+                stream_quota = rules.open_stream(method, stream)
+                cleanup.enter_context(stream_quota)
             except KvError as error:
                 stream.close(error.fresh())
                 return RefusedHandler()

@@ -1,7 +1,10 @@
 """The interface of grpc.aio's Server for the native implementation: ports, method lookup and graceful shutdown.
 
-All connections share one flusher. At the end of an event loop iteration, the calls that have arrived are delivered as
-one list per fast-path method, and then each connection with pending output is written once.
+A connection reaches the server in three steps:
+
+    Listener    accepts it on a bound socket and handles TLS; with `options.relays`, child processes do that instead
+    Acceptor    checks the client's certificate, and finds out whether it speaks HTTP/2 or HTTP/1.1
+    session     serves its HTTP/2 requests, and asks this server for the method of each path
 """
 
 import asyncio
@@ -43,10 +46,13 @@ class _Details(grpc.HandlerCallDetails):
 
 @final
 class Server:
-    """Add methods and ports, and then call `start`. `shared` holds the open connections."""
+    """Add methods and ports, and then call `start`. `shared` is the state that all connections share."""
 
     def __init__(self, options: ServerOptions, callers: Callers = Callers.CLIENTS) -> None:
-        """Call this on the loop that will run the server."""
+        """Call this on the loop that will run the server.
+
+        `callers` says who connects. When file descriptors run short, clients are refused before peers.
+        """
         self.shared = ServerState(options, self._find_method)
         self._options = options
         self._callers = callers
@@ -61,7 +67,7 @@ class Server:
         self._listeners: list[Listener] = []
         self._relays: Relays | None = None  # optional child processes that accept the connections and handle TLS
 
-        self._tls: dict[ServerTls, LiveTls] = {}
+        self._tls: dict[ServerTls, LiveTls] = {}  # by settings: the loaded TLS files, which are reloaded on change
         self._tls_reload_tasks: list[asyncio.Task[NoReturn]] = []
         self._poll_timer: asyncio.TimerHandle | None = None
         self._stopped: asyncio.Future[None] = self._loop.create_future()
@@ -69,7 +75,10 @@ class Server:
     # grpc.aio.Server
 
     def add_generic_rpc_handlers(self, handlers: Sequence[Any]) -> None:
-        """Add handlers that are asked for each new path, and drop those from `add_registered_method_handlers`."""
+        """Add handlers that are asked for each new path, and drop those from `add_registered_method_handlers`.
+
+        Generated code adds each service in both ways, so its methods are still found through its generic handler.
+        """
         self._generic_handlers += handlers
         self._methods = {
             path: method for path, method in self._methods.items() if not isinstance(method, HandlerMethod)
@@ -92,18 +101,14 @@ class Server:
 
     async def start(self) -> None:
         handshake_timeout = self._options.handshake_timeout_ms / 1000
-        ports = []
-        for listening, tls in self._sockets:
-            admission = None if tls is None else self._live_tls_for(tls).admission
-            ports.append(Port(listening, tls, partial(Acceptor, self.shared, admission)))
-
+        ports = [self._port_for(bound) for bound in self._sockets]
         if self._options.relays:
             self._relays = Relays(self._options.relays, ports, BACKLOG, handshake_timeout)
         else:
             self._start_listeners(ports, handshake_timeout)
 
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
-        self._tls_reload_tasks = [self._loop.create_task(live.keep_fresh()) for live in self._tls.values()]
+        self._tls_reload_tasks = [self._loop.create_task(live_tls.keep_fresh()) for live_tls in self._tls.values()]
 
     async def stop(self, grace: float | None) -> None:
         """Refuse new connections and calls. Calls in progress get `grace` seconds and are then cancelled."""
@@ -144,11 +149,19 @@ class Server:
 
     # Internals
 
+    def _port_for(self, bound: _BoundSocket) -> Port:
+        """Combine a socket with the factory that creates an Acceptor for each of its connections."""
+        certificate_check = None
+        if bound.tls is not None:
+            certificate_check = self._live_tls_for(bound.tls).admission
+        acceptor_factory = partial(Acceptor, self.shared, certificate_check)
+        return Port(bound.listening, bound.tls, acceptor_factory)
+
     def _start_listeners(self, ports: list[Port], handshake_timeout: float) -> None:
-        for listening, tls, protocol in ports:
-            live = None if tls is None else self._live_tls_for(tls)
+        for listening, tls, acceptor_factory in ports:
+            live_tls = None if tls is None else self._live_tls_for(tls)
             listener = Listener(
-                listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=handshake_timeout
+                listening, acceptor_factory, self._callers, BACKLOG, tls=live_tls, handshake_seconds=handshake_timeout
             )
             self._listeners.append(listener)
         self._sockets.clear()
@@ -157,7 +170,7 @@ class Server:
         if self._relays is not None:
             self._relays.stop_listening()
         for listener in self._listeners:
-            remove_file(listener.socket)
+            remove_file(listener.socket)  # only a Unix socket has a file
             listener.close()
         self._listeners.clear()
         for listening, _ in self._sockets:
@@ -167,7 +180,7 @@ class Server:
 
     async def _drain_connections(self, grace: float | None) -> None:
         shared = self.shared
-        for transport in list(shared.accepted):
+        for transport in list(shared.accepted):  # connections that are still with their Acceptor, and so have no calls
             transport.abort()
         for session in list(shared.sessions):
             session.drain()

@@ -6,6 +6,14 @@ The RPC layer knows nothing about users, quotas or leaders. The services supply 
     rpc.diversion = FitnessDiversion(server)
 
 Each method's Gate (gate.py) calls the hooks. A `method` is always a full path, such as "/etcdserverpb.KV/Put".
+
+A request reaches a hook in one of three forms, depending on how its method is served:
+
+    unary calls, in batches of `Call`         Guard.admit    Audit.calls
+    a bidirectional `Stream`                  Guard.open     Audit.open
+    one call to a generated gRPC servicer     Guard.check    Audit.begin
+
+A `Caller` has a client's metadata and certificate name. A `Sender` is a Caller that also has the client's connection.
 """
 
 from collections.abc import Callable
@@ -57,7 +65,7 @@ class AuditEvent(Protocol):
     """The audit record of one call in progress."""
 
     def started(self) -> None:
-        """Called when the request for a stream of responses has been admitted."""
+        """Record that a call with streamed responses has been admitted. This comes between `Audit.begin` and `end`."""
 
     def end(self, error: KvError | None, response: bytes = b"") -> None:
         """Record the outcome of the call. `error` is None if it succeeded."""
@@ -97,15 +105,15 @@ class Rules:
 
     def __init__(self) -> None:
         # Set these before adding any method.
-        self.declares: IsDeclared = lambda method: True
-        self.audit: FindAudit = lambda method: None
+        self.declares: IsDeclared = lambda method: True  # a method without declared permissions is refused
+        self.audit: FindAudit = lambda method: None  # finds a method's audit
 
         # Set these before the server starts.
-        self.refusal: WhyUnavailable = lambda method: None
-        self.open_stream: StreamQuota = lambda method, sender: nullcontext()
+        self.refusal: WhyUnavailable = lambda method: None  # refuses all callers, whereas a diversion chooses
+        self.open_stream: StreamQuota = lambda method, sender: nullcontext()  # limits a caller's open streams
         self.diversion: Diversion | None = None
         self.guard: Guard | None = None
-        self.watched: TraceCalls | None = None
+        self.watched: TraceCalls | None = None  # tracing, unrelated to the Watch API; None while it is off
 
         # The limiter may be replaced at any time. It is None while no client has a rate limit.
         self.limiter: RateLimiter | None = None

@@ -5,6 +5,12 @@
 
 Streams queue their output in `outbox` and schedule a flush, which calls `send_all` at the end of the event loop
 iteration. Every stream gets exactly one call of `closed`, even if the connection is lost.
+
+Output that waits for flow control counts as `outbox.queued_bytes`, and output that is ready for the socket as
+`outbox.framed_bytes`. `outbox.has_more` says whether anything can be written now.
+
+A bandwidth ping is one with which grpc-go decides whether to enlarge its receive window. Each acknowledgement provokes
+the next ping, so it is delayed, unless queued output is waiting for that window.
 """
 
 from typing import Final, final
@@ -30,7 +36,7 @@ FLUSH_BYTES_MAX: Final = 1 << 20  # maximum bytes per flush, so that a fast read
 STREAM_BYTES: Final = 4096  # approximate memory per stream, held until it closes and its trailers are read
 QUEUE_CHECK_CALLS: Final = 64  # number of calls between checks of a connection's unread responses
 
-_DRAIN_PING: Final = b"drained\0"  # the payload of the ping between the two GOAWAYs
+_SHUTDOWN_PING: Final = b"drained\0"  # the payload of the ping between the two GOAWAYs
 _TOO_MANY_CALLS: Final = KvError(Code.UNAVAILABLE, "grpc: too many concurrent calls on this server")
 _NOT_READING: Final = KvError(Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses")
 
@@ -45,11 +51,11 @@ class ServerSession(Session):
         self.connection = Connection(options, shared.loop.time, self.schedule_flush)
         self.outbox = self.connection.outbox
         self.shared = shared
-        self._route = Route(shared.find_method, options.metadata_bytes_max)
-        self._common_name: str | None = None
-        self._is_draining = False
+        self._route = Route(shared.find_method, options.metadata_bytes_max)  # the latest request's method and headers
+        self._common_name: str | None = None  # from the client's certificate; read on first use
+        self._is_shutting_down = False
 
-        # The calls on this connection.
+        # The calls on this connection. Their HTTP/2 state is kept apart, in `connection.streams`.
         self.streams: dict[int, ServerStream] = {}
         self.uploads = Uploads(options.uploads, self.streams)  # the memory of partly received requests
         self.calls_begun = CallsBegun(self._route)
@@ -61,7 +67,7 @@ class ServerSession(Session):
         self._ping_ack = DelayedPingAck(self.connection, shared.deadlines)
         self._slow: SlowReader | None = None  # created when the client first floods the server
         self._liveness = TcpLiveness()
-        self._acknowledged_bytes: int | None = None  # `sent_bytes` when TCP last had nothing unacknowledged
+        self._tcp_confirmed_bytes: int | None = None  # `sent_bytes` when TCP last had nothing unacknowledged
 
     # Reading from and writing to the socket
 
@@ -110,11 +116,11 @@ class ServerSession(Session):
         if outbox.queued_bytes:
             self._abort_if_not_reading(self._unread_bytes())
         if self._queue_watchers:
-            self._notify_drained()
+            self._notify_of_empty_queues()
         if connection.is_finished:
             self.close("no stream is left")
 
-    def _notify_drained(self) -> None:
+    def _notify_of_empty_queues(self) -> None:
         watchers = self._queue_watchers
         self._queue_watchers = {}
         for stream_id, stream in watchers.items():
@@ -127,11 +133,13 @@ class ServerSession(Session):
         self.connection.ping(opaque)
 
     def _close_streams(self) -> None:
+        """Release the streams that HTTP/2 has closed. The tests for empty dicts only save work in the usual case."""
         closed = self.connection.streams.closed
         self.connection.streams.closed = []
         if self.uploads.by_stream:
             for stream_id in closed:
-                self.uploads.set_bytes(stream_id, size=0)
+                self.uploads.set_bytes(stream_id, size=0)  # frees the budget of a partly received request
+
         for stream_id in closed:
             if self._queue_watchers:
                 self._queue_watchers.pop(stream_id, None)
@@ -139,14 +147,14 @@ class ServerSession(Session):
             if stream is not None:
                 del self.streams[stream_id]
                 stream.closed()
-        if self._is_draining and not self.streams:
+        if self._is_shutting_down and not self.streams:
             self.shared.notify_if_idle()
 
     # The events that `connection.receive` reports
 
     def on_request(self, stream_id: int, call_headers: CallHeaders) -> None:
         route = self._route
-        if call_headers is not route.valid_for:
+        if call_headers is not route.valid_for:  # repeated headers arrive as the same cached object
             try:
                 route.update(call_headers, self._transport, self.shared.asgi)
             except RefusedError as refusal:
@@ -177,8 +185,9 @@ class ServerSession(Session):
         self._ping_limit.count_ping(now, self.sent_bytes)
 
     def on_pong(self, opaque: bytes) -> None:
-        self.pong(opaque)
-        if self._is_draining and opaque != KEEPALIVE:
+        self.pong(opaque)  # sends nothing: it tells the base class's keepalive that a pong has arrived
+        is_for_shutdown_ping = opaque != KEEPALIVE  # the server sends no third kind of ping
+        if self._is_shutting_down and is_for_shutdown_ping:
             # The client has acknowledged the ping that `drain` sent after the first GOAWAY. All streams that it opened
             # before that GOAWAY have therefore arrived, and the final GOAWAY can be sent.
             self.connection.go_away()
@@ -237,12 +246,9 @@ class ServerSession(Session):
         self.write_now()
         closed = self.connection.streams.closed
         is_only_closed_stream = len(closed) == 1 and closed[0] == stream_id
-        if not is_only_closed_stream or self.outbox.has_more:
-            self.schedule_flush()
-            return
-
-        has_work_after_writing = self._queue_watchers or self.connection.is_finished
-        if has_work_after_writing:
+        is_all_written = is_only_closed_stream and not self.outbox.has_more
+        needs_full_flush = not is_all_written or len(self._queue_watchers) > 0 or self.connection.is_finished
+        if needs_full_flush:
             self.schedule_flush()
         else:
             self._close_streams()  # a flush would only close this stream, so do that directly
@@ -266,11 +272,11 @@ class ServerSession(Session):
 
     def drain(self) -> None:
         """Stop accepting calls: send a first GOAWAY now, and the final one after a round trip (RFC 9113 6.8)."""
-        if self._is_draining or self.is_closed:
+        if self._is_shutting_down or self.is_closed:
             return
-        self._is_draining = True
+        self._is_shutting_down = True
         self.connection.announce_shutdown()
-        self.ping(_DRAIN_PING)
+        self.ping(_SHUTDOWN_PING)
         self.schedule_flush()
 
     def abort_if_unreachable(self, now: float) -> None:
@@ -282,13 +288,13 @@ class ServerSession(Session):
         if has_recent_data:
             self._liveness.mark_reachable()
             return
-        if self._transport is None or self.sent_bytes == self._acknowledged_bytes:
+        if self._transport is None or self.sent_bytes == self._tcp_confirmed_bytes:
             return
 
         if self._liveness.poll_unreachable(self._transport, now):
             self.abort("the client's machine is unreachable")
         elif not self._liveness.awaits_ack:
-            self._acknowledged_bytes = self.sent_bytes
+            self._tcp_confirmed_bytes = self.sent_bytes
 
     def lost(self, reason: str) -> None:
         """Called once, when the socket has closed."""

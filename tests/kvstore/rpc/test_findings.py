@@ -168,7 +168,7 @@ async def test_finished_stream_waits_for_a_slow_reader(raw: Raw, pairs: list[tup
             await client.until(lambda: len(client.body(stream_id)) == 210_000)
         shared = front.server._shared  # type: ignore[attr-defined]
         [stream] = [stream for session in shared.sessions for stream in session.streams.values()]
-        await until(lambda: stream.is_ended if pairs is SNAPSHOT else stream._has_status)
+        await until(lambda: stream.is_ended if pairs is SNAPSHOT else stream._is_finished)
         for waiting in list(shared.deadlines._buckets.values()):  # expire all timers, as if an hour had passed
             for call_ in list(waiting):
                 call_.expire()

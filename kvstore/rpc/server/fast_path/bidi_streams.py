@@ -38,7 +38,7 @@ class FastPathStream(FastPathRpc):
         "_deframer",
         "_handler",
         "_has_sent_headers",
-        "_has_status",
+        "_is_finished",
         "_rules",
         "_stream_id",
     )
@@ -46,31 +46,34 @@ class FastPathStream(FastPathRpc):
     def __init__(self, method: "StreamMethod", session: ServerSession, stream_id: int, head: RequestHead) -> None:
         self._session = session  # None once the stream is closed
         self._counts = method.counts
-        self._counts.started += 1
         self._stream_id = stream_id
         self._head = head
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._has_sent_headers = False
-        self._has_status = False  # the status has been sent, or the client has cancelled the call
-        self._deadline_bucket = NO_BUCKET
+        self._is_finished = False  # the status has been sent, or the client has cancelled the call
+        self._deadline_bucket = NO_BUCKET  # the handle with which the deadline is removed
+        self._rules = method.rules
+
+        self._counts.started += 1
         if head.timeout != NO_TIMEOUT:
             self._deadline_bucket = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
-        self._rules = method.rules
         if self._rules.limiter is not None:
             self._rules.limiter.received(self, 1)  # opening a stream counts as a message against the rate limit
-        self._handler = method.factory(self)
+        self._handler = method.factory(self)  # last, because the handler may use the stream at once
 
-    # Called by the session
+    # Events from the session (the `ServerStream` interface)
 
     def on_data(self, data: bytes, is_last: bool) -> None:
         """Pass complete messages to the handler. Any error becomes the status of the call."""
         session = self._session
-        if session is None or self._has_status:
+        if session is None or self._is_finished:
             return
 
         try:
             messages = self._deframer.feed(data) if data else []
-            # Count an incomplete message against the upload budget, or release one that was counted before.
+
+            # An incomplete message counts against the server's memory budget for uploads. There is nothing to update
+            # in the usual case, in which this stream has none and no stream of the connection is being counted.
             if self._deframer.buffered_bytes or session.uploads.by_stream:
                 session.uploads.set_bytes(self._stream_id, self._deframer.memory_bytes)
 
@@ -81,7 +84,7 @@ class FastPathStream(FastPathRpc):
                     limiter.received(self, len(messages))
                 self._handler.received(messages)
 
-            if is_last and not self._has_status:
+            if is_last and not self._is_finished:
                 self._on_half_closed()
         except KvError as error:
             self.close(error)
@@ -90,6 +93,7 @@ class FastPathStream(FastPathRpc):
             self.close(UNEXPECTED)
 
     def _on_half_closed(self) -> None:
+        """Handle the end of the client's requests, which must not cut a message short."""
         if self._deframer.is_between_messages:
             self._handler.half_closed()
         else:
@@ -97,7 +101,7 @@ class FastPathStream(FastPathRpc):
 
     def drained(self) -> None:
         """Notify the handler that the send queue is empty."""
-        if self._has_status:
+        if self._is_finished:
             return
         try:
             self._handler.drained()
@@ -112,9 +116,9 @@ class FastPathStream(FastPathRpc):
         if session is None:
             return
 
-        if not self._has_status:
+        if not self._is_finished:
             self._counts.ended(Code.CANCELLED)
-        self._has_status = True
+        self._is_finished = True
         # Free the buffer now. This object and its handler form a reference cycle, which may be collected much later.
         self._deframer.discard()
         session.shared.deadlines.remove(self, self._deadline_bucket)
@@ -129,9 +133,10 @@ class FastPathStream(FastPathRpc):
         self.close(error)
 
     def expire(self) -> None:
+        """Fail the call, because its deadline has passed."""
         self.close(DEADLINE_EXCEEDED)
 
-    # Called by the service
+    # Commands from the service (the `Stream` interface)
 
     @property
     def queued_bytes(self) -> int:
@@ -140,7 +145,7 @@ class FastPathStream(FastPathRpc):
 
     def send(self, messages: list[bytes]) -> None:
         session = self._session
-        if session is None or self._has_status or not messages:
+        if session is None or self._is_finished or not messages:
             return
 
         self._counts.sent_messages += len(messages)
@@ -150,10 +155,14 @@ class FastPathStream(FastPathRpc):
             self._has_sent_headers = True
             outbox.send_headers(stream_id, RESPONSE)
         if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
+            # The usual case skips the stream's queue limit for speed. The connection's limit still applies.
             outbox.send_data(stream_id, frame(messages[0]))
         else:
             self._send_many(session, messages)
-        session.watch_queue(stream_id, self)
+            is_backlogged = outbox.queued_bytes_of(stream_id) > session.shared.options.stream_queue_bytes_max
+            if is_backlogged:
+                session.connection.streams.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
+        session.watch_queue(stream_id, self)  # the session calls `drained` when the queue is empty
         session.schedule_flush()
 
     def hurry(self) -> None:
@@ -162,7 +171,7 @@ class FastPathStream(FastPathRpc):
             self._session.write_now()
 
     def _send_many(self, session: ServerSession, messages: list[bytes]) -> None:
-        """Queue messages, joining the small ones. Reset the stream if its client has left too much unread."""
+        """Queue messages with their length prefixes, joining the small ones."""
         outbox = session.outbox
         stream_id = self._stream_id
         parts: list[bytes] = []
@@ -170,29 +179,29 @@ class FastPathStream(FastPathRpc):
         for message in messages:
             parts.append(prefix_of(message))
             message_bytes = len(message)
-            is_large = message_bytes >= _JOINED_BYTES
-            if not is_large:
-                parts.append(message)
-                size += message_bytes
-            if is_large or size >= _JOINED_BYTES:
+            if message_bytes >= _JOINED_BYTES:
+                outbox.send_data(stream_id, b"".join(parts))
+                outbox.send_data(stream_id, message)  # follows its prefix, without being copied
+                parts = []
+                size = 0
+                continue
+
+            parts.append(message)
+            size += message_bytes
+            if size >= _JOINED_BYTES:
                 outbox.send_data(stream_id, b"".join(parts))
                 parts = []
                 size = 0
-            if is_large:
-                outbox.send_data(stream_id, message)  # follows its prefix, without being copied
         if parts:
             outbox.send_data(stream_id, b"".join(parts))
-
-        if outbox.queued_bytes_of(stream_id) > session.shared.options.stream_queue_bytes_max:
-            session.connection.streams.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
 
     def close(self, error: KvError | None = None) -> None:
         """Send the final status, which is OK unless there is an error."""
         session = self._session
-        if session is None or self._has_status:
+        if session is None or self._is_finished:
             return
 
-        self._has_status = True
+        self._is_finished = True
         self._counts.ended(error.code if error is not None else Code.OK)
         status: metadata.Headers = OK
         if error is not None:
@@ -216,6 +225,7 @@ class StreamMethod(Method):
         self._gate = gate
 
     def open(self, session: ServerSession, stream_id: int, request: RequestHead) -> ServerStream | None:
+        """Return the stream of a new call, or send the refusal and return None."""
         session.calls_begun.streaming += 1
         refused = self._gate.refusal()
         if refused is not None:

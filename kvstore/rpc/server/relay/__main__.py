@@ -1,9 +1,9 @@
-"""The relay process. It exits when its member closes the link or dies.
+"""A relay: a child process of a member that owns client sockets and handles their TLS.
 
-It ignores SIGHUP, SIGINT and SIGTERM, because the member may get the same signal and still have responses to send.
+It exchanges notes with its member over a socket, the link. A note is (kind, connection ID, value).
 
-A relay owns client sockets and handles their TLS. It exchanges notes with its member over a socket, the link. A note is
-(kind, connection ID, value).
+The relay exits when its member closes the link or dies. It ignores SIGHUP, SIGINT and SIGTERM, because the member may
+get the same signal and still have responses to send.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 from functools import partial
-from typing import Final, cast, final
+from typing import Any, Final, cast, final
 
 from kvstore.common.event_loop import loop_factory
 from kvstore.rpc.certificate_policy import Admission
@@ -37,7 +37,7 @@ class Client(asyncio.Protocol):
         self.liveness = TcpLiveness()
         self._member = member
         self._port_index = port_index
-        self._admission = admission
+        self._admission = admission  # checks the client's certificate; None if there is nothing to check
         self._connection_id = next(member.connection_ids)
         self._unreported_bytes = 0  # written to the client, but not yet reported to the member
         self._is_socket_full = False
@@ -64,6 +64,15 @@ class Client(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._member.clients.pop(self._connection_id, None)
         self._member.send(link.LOST, self._connection_id)
+
+    def handle_control_note(self, kind: int, value: Any) -> None:
+        if kind == link.READING:
+            self.is_reading = value
+            self.pause_or_resume_reading()
+        elif kind == link.CLOSE:
+            self.transport.close()
+        else:  # link.ABORT
+            self.transport.abort()
 
     def pause_or_resume_reading(self) -> None:
         """Read from the client only while the member wants its data and keeps up with the link."""
@@ -109,22 +118,15 @@ class Member(Link):
 
     def handle(self, notes: list[Note]) -> None:
         for kind, connection_id, value in notes:
-            client = self.clients.get(connection_id)
             if kind == link.STOP_LISTENING:
                 self._stop_listening()
             elif kind == link.RELOAD:
                 reload_all()  # errors are ignored: the member reloads the same files and logs them
-            elif client is None:
-                continue  # the client has disconnected since the member sent the note
-            elif kind == DATA:
-                client.write(value)
-            elif kind == link.READING:
-                client.is_reading = value
-                client.pause_or_resume_reading()
-            elif kind == link.CLOSE:
-                client.transport.close()
-            else:  # link.ABORT
-                client.transport.abort()
+            elif client := self.clients.get(connection_id):  # it may have disconnected since the note was sent
+                if kind == DATA:
+                    client.write(value)
+                else:
+                    client.handle_control_note(kind, value)
 
     def pause_writing(self) -> None:
         self.is_link_full = True
@@ -139,6 +141,7 @@ class Member(Link):
         self.closed.set_result(None)
 
     def warn(self, event: str, **fields: object) -> None:
+        """Let the member log a warning."""
         self.send(link.WARNING, link.NO_CONNECTION, {"event": event, **fields})
 
     def poll(self) -> None:
@@ -157,27 +160,34 @@ class Member(Link):
             listener.close()
 
 
+def _listen(member: Member, config: RelayConfig, port_index: int, live_tls: LiveTls | None) -> Listener:
+    """Accept clients on one of the sockets inherited from the member. `live_tls` is None for a plaintext port."""
+    descriptor, _ = config.ports[port_index]
+    admission = None if live_tls is None else live_tls.admission
+    client_factory = partial(Client, member, port_index, admission)
+    return Listener(
+        socket.socket(fileno=descriptor),
+        client_factory,
+        backlog=config.backlog,
+        tls=live_tls,
+        handshake_seconds=config.handshake_seconds,
+        warn=member.warn,
+    )
+
+
 async def relay(config: RelayConfig) -> None:
     loop = asyncio.get_running_loop()
     _, member = await loop.create_unix_connection(Member, sock=socket.socket(fileno=config.link))
-    by_settings = {tls: LiveTls(tls) for _, tls in config.ports if tls is not None}
-    for port_index, (descriptor, tls) in enumerate(config.ports):
-        live = None if tls is None else by_settings[tls]
-        listening = socket.socket(fileno=descriptor)
-        client = partial(Client, member, port_index, None if live is None else live.admission)
-        member.listeners.append(
-            Listener(
-                listening,
-                client,
-                backlog=config.backlog,
-                tls=live,
-                handshake_seconds=config.handshake_seconds,
-                warn=member.warn,
-            )
-        )
+
+    # A LiveTls holds the loaded TLS files. Ports with the same settings share one.
+    live_tls_by_settings = {settings: LiveTls(settings) for _, settings in config.ports if settings is not None}
+    for port_index, (_, tls_settings) in enumerate(config.ports):
+        live_tls = None if tls_settings is None else live_tls_by_settings[tls_settings]
+        listener = _listen(member, config, port_index, live_tls)
+        member.listeners.append(listener)
 
     member.poll()
-    reloading = [loop.create_task(live.keep_fresh()) for live in by_settings.values()]
+    reloading = [loop.create_task(live_tls.keep_fresh()) for live_tls in live_tls_by_settings.values()]
     await member.closed
     for task in reloading:
         task.cancel()
