@@ -198,6 +198,6 @@ def iso_time(time_ns: int) -> str:
 def _write_change_fields(change: Change) -> None:
     write_fields(Type=change.event.type, Time=iso_time(change.time_ns), Member=change.member_id)
     write_fields(Index=change.index, Term=change.term, User=change.user.encode(), RequestID=change.request_id.encode())
-    printers.kv_fields(change.event.kv)
-    printers.ttl_fields(change.event)
+    printers.write_kv_fields(change.event.kv)
+    printers.write_ttl_fields(change.event)
     write()

@@ -2,8 +2,8 @@
 
 The JSON uses the field names and order of etcd's Go structs, and omits empty fields. The table of keys is kvctl's own.
 
-A function's suffix names its format, as in `-w json`, `-w fields` and `-w simple`. The `_json` functions return a
-document, except for `watch_json`, which prints like the functions of the other formats.
+A function's suffix names its format, as in `-w json`, `-w fields` and `-w simple`. The `write_` functions print,
+and the others return a value. `present(...)` builds a dict of those arguments that are not empty.
 """
 
 import json
@@ -39,6 +39,18 @@ from kvstore.kvctl.formats import (
     write_table,
 )
 from kvstore.kvctl.settings import WriteOut
+
+_RESPONSE_NAMES: dict[type[OpResult], str] = {
+    GetResult: "response_range",
+    PutResult: "response_put",
+    DeleteResult: "response_delete_range",
+    TxnResult: "response_txn",
+    IncrementResult: "response_increment",
+    ExpireResult: "response_expire",
+    TtlResult: "response_time_to_live",
+    SignalResult: "response_signal",
+}
+_EVENT_TYPES = {"PUT": 0, "DELETE": 1}  # the numbers of etcd's enum
 
 
 def header_json(header: Header) -> dict[str, Any]:
@@ -80,23 +92,10 @@ def result_json(result: OpResult) -> dict[str, Any]:
         return response_json(header, prev_kv=kv_json(result.prev_kv))
     if isinstance(result, DeleteResult):
         return response_json(header, deleted=result.deleted, prev_kvs=[kv_json(kv) for kv in result.prev_kvs])
-    if not isinstance(result, TxnResult):
-        return response_json(header) | _extension_values(result)
-    responses = [{"Response": {_RESPONSE_NAMES[type(op)]: result_json(op)}} for op in result.responses]
-    return response_json(header, succeeded=result.succeeded, responses=responses)
-
-
-_RESPONSE_NAMES: dict[type[OpResult], str] = {
-    GetResult: "response_range",
-    PutResult: "response_put",
-    DeleteResult: "response_delete_range",
-    TxnResult: "response_txn",
-    IncrementResult: "response_increment",
-    ExpireResult: "response_expire",
-    TtlResult: "response_time_to_live",
-    SignalResult: "response_signal",
-}
-_EVENT_TYPES = {"PUT": 0, "DELETE": 1}  # the numbers of etcd's enum
+    if isinstance(result, TxnResult):
+        responses = [{"Response": {_RESPONSE_NAMES[type(op)]: result_json(op)}} for op in result.responses]
+        return response_json(header, succeeded=result.succeeded, responses=responses)
+    return response_json(header) | _extension_values(result)
 
 
 def _extension_values(result: OpResult) -> dict[str, Any]:
@@ -111,53 +110,53 @@ def _extension_values(result: OpResult) -> dict[str, Any]:
     return {"exists": result.exists}
 
 
-def header_fields(header: Header, **more: object) -> None:
+def write_header_fields(header: Header, **more: object) -> None:
     write_fields(ClusterID=header.cluster_id, MemberID=header.member_id, Revision=header.revision)
     write_fields(RaftTerm=header.raft_term, **more)
 
 
-def kv_fields(kv: KeyValue, prefix: str = "") -> None:
+def write_kv_fields(kv: KeyValue, prefix: str = "") -> None:
     write_fields(prefix, Key=kv.key, CreateRevision=kv.create_revision, ModRevision=kv.mod_revision)
     write_fields(prefix, Version=kv.version, Value=kv.value, Lease=kv.lease)
 
 
-def result_fields(result: OpResult) -> None:
-    header_fields(result.header)
+def write_result_fields(result: OpResult) -> None:
+    write_header_fields(result.header)
     if isinstance(result, GetResult):
         for kv in result.kvs:
-            kv_fields(kv)
+            write_kv_fields(kv)
         write_fields(More=result.more, Count=result.count)
     elif isinstance(result, PutResult):
         if result.prev_kv is not None:
-            kv_fields(result.prev_kv, prefix="Prev")
+            write_kv_fields(result.prev_kv, prefix="Prev")
     elif isinstance(result, DeleteResult):
         write_fields(Deleted=result.deleted)
         for kv in result.prev_kvs:
-            kv_fields(kv, prefix="Prev")
-    elif not isinstance(result, TxnResult):
+            write_kv_fields(kv, prefix="Prev")
+    elif isinstance(result, TxnResult):
+        write_fields(Succeeded=result.succeeded)
+        for op in result.responses:
+            write_result_fields(op)
+    else:
         for name, value in _extension_values(result).items():
             title = "TTL" if name == "ttl" else name.title()
             write(f'"{title}" : {json.dumps(value)}')
-    else:
-        write_fields(Succeeded=result.succeeded)
-        for op in result.responses:
-            result_fields(op)
 
 
-def result_simple(result: OpResult) -> None:
+def write_result_simple(result: OpResult) -> None:
     if isinstance(result, GetResult):
-        kvs_simple(*result.kvs)
+        write_kvs_simple(*result.kvs)
     elif isinstance(result, PutResult):
         write("OK")
-        kvs_simple(result.prev_kv)
+        write_kvs_simple(result.prev_kv)
     elif isinstance(result, DeleteResult):
         write(str(result.deleted))
-        kvs_simple(*result.prev_kvs)
+        write_kvs_simple(*result.prev_kvs)
     elif isinstance(result, TxnResult):
         write("SUCCESS" if result.succeeded else "FAILURE")
         for op in result.responses:
             write()
-            result_simple(op)
+            write_result_simple(op)
     elif isinstance(result, IncrementResult):
         write(str(result.value))
     elif isinstance(result, ExpireResult | TtlResult) and not result.exists:
@@ -168,7 +167,7 @@ def result_simple(result: OpResult) -> None:
         write("OK")
 
 
-def kvs_simple(*kvs: KeyValue | None) -> None:
+def write_kvs_simple(*kvs: KeyValue | None) -> None:
     for kv in filter(None, kvs):
         write(kv.key)
         write(kv.value)
@@ -178,16 +177,16 @@ def write_result(result: OpResult, write_out: WriteOut) -> None:
     if write_out is WriteOut.JSON:
         write_json(result_json(result))
     elif write_out is WriteOut.FIELDS:
-        result_fields(result)
+        write_result_fields(result)
     else:
-        result_simple(result)
+        write_result_simple(result)
 
 
 def value_text(kv: KeyValue) -> str:
     return "(erased)" if kv.erased else text_of(kv.value)
 
 
-def kvs_table(kvs: Iterable[KeyValue], value: Callable[[KeyValue], str] = lambda kv: text_of(kv.value)) -> None:
+def write_kvs_table(kvs: Iterable[KeyValue], value: Callable[[KeyValue], str] = lambda kv: text_of(kv.value)) -> None:
     rows = [
         (text_of(kv.key), value(kv), kv.create_revision, kv.mod_revision, kv.version, f"{kv.lease:x}") for kv in kvs
     ]
@@ -205,12 +204,12 @@ def event_json(event: Event) -> dict[str, Any]:
     )
 
 
-def ttl_fields(event: Event) -> None:
+def write_ttl_fields(event: Event) -> None:
     if event.expired or event.ttl:
         write_fields(Expired=event.expired, TTL=event.ttl or 0, TTLUser=event.ttl_user.encode())
 
 
-def watch_json(response: WatchResponse) -> None:
+def write_watch_json(response: WatchResponse) -> None:
     write_json(
         {
             "Header": header_json(response.header),
@@ -222,33 +221,33 @@ def watch_json(response: WatchResponse) -> None:
     )
 
 
-def watch_fields(response: WatchResponse) -> None:
-    header_fields(response.header)
+def write_watch_fields(response: WatchResponse) -> None:
+    write_header_fields(response.header)
     for event in response.events:
         write_fields(Type=event.type)
         if event.prev_kv is not None:
-            kv_fields(event.prev_kv, prefix="Prev")
-        kv_fields(event.kv)
-        ttl_fields(event)
+            write_kv_fields(event.prev_kv, prefix="Prev")
+        write_kv_fields(event.kv)
+        write_ttl_fields(event)
 
 
-def watch_simple(response: WatchResponse) -> None:
+def write_watch_simple(response: WatchResponse) -> None:
     if response.is_progress:
         write(f"progress notify: {response.header.revision}")
     for event in response.events:
         write(event.type)
-        kvs_simple(event.prev_kv, event.kv)
+        write_kvs_simple(event.prev_kv, event.kv)
         if event.expired:  # reported on stderr, so that stdout matches etcdctl's
             say(f"{quote(event.kv.key)} has expired")
 
 
 def change_json(change: Change) -> dict[str, Any]:
+    ttl_changes = [present(**asdict(update)) for update in change.ttl_changes]
     return {
         **event_json(change.event),
         "time_ns": change.time_ns,
         "index": change.index,
         "term": change.term,
         "member_id": change.member_id,
-        **present(user=change.user, request_id=change.request_id),
-        **present(ttl_changes=[present(**asdict(update)) for update in change.ttl_changes]),
+        **present(user=change.user, request_id=change.request_id, ttl_changes=ttl_changes),
     }

@@ -18,7 +18,8 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice, takewhile
 from typing import Final, NoReturn
 
@@ -37,7 +38,18 @@ _COMPARE: Final = re.compile(rf"(?P<target>\w+)\((?P<key>{_QUOTED})\)\s*(?P<op>!
 _WORD: Final = re.compile(rf"\s*(?:(?P<double>{_QUOTED})|'(?P<single>[^']*)'|(?P<plain>[^\s\"']\S*))(?=\s|$)")
 # \x41, \u0041, \U00000041, the octal \101, or a single character as in \n.
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([0-7]{3})|(.))")
-_BYTES_BY_ESCAPE: Final = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34, "'": 39}
+_BYTES_BY_ESCAPE: Final = {
+    "a": b"\a",
+    "b": b"\b",
+    "f": b"\f",
+    "n": b"\n",
+    "r": b"\r",
+    "t": b"\t",
+    "v": b"\v",
+    "\\": b"\\",
+    '"': b'"',
+    "'": b"'",
+}
 _METHODS_BY_OPERATOR: Final = {"=": "equals", "!=": "not_equals", "<": "less", ">": "greater"}
 _NUMERIC_TARGETS: Final[dict[str, Callable[[bytes], object]]] = {
     "ver": txn.version,
@@ -47,15 +59,6 @@ _NUMERIC_TARGETS: Final[dict[str, Callable[[bytes], object]]] = {
     "m": txn.mod_revision,
     "mod": txn.mod_revision,
     "lease": txn.lease,
-}
-_SWITCHES_BY_OPERATION: Final = {  # the operations, with their options that take no value
-    "put": ("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl"),
-    "get": ("--prefix", "--from-key", "--keys-only", "--count-only"),
-    "del": ("--prefix", "--from-key", "--prev-kv"),
-    "increment": (),
-    "ttl": (),
-    "expire": ("--persist",),
-    "signal": (),
 }
 
 
@@ -92,12 +95,23 @@ def _pending_lines() -> list[str]:
     The read must not block, because the calling program may keep the pipe open until it has received the result.
     """
     rest: list[str] = []
-    with suppress(OSError, AttributeError), ExitStack() as restore:
+    # A replaced stdin may have no descriptor, and some platforms lack `os.set_blocking` (AttributeError).
+    with suppress(OSError, AttributeError):
         if not sys.stdin.isatty():
-            restore.callback(os.set_blocking, sys.stdin.fileno(), os.get_blocking(sys.stdin.fileno()))
-            os.set_blocking(sys.stdin.fileno(), False)
-            rest.extend(islice(sys.stdin, _PENDING_LINES_MAX))
+            with _non_blocking_stdin():
+                rest.extend(islice(sys.stdin, _PENDING_LINES_MAX))
     return rest
+
+
+@contextmanager
+def _non_blocking_stdin() -> Iterator[None]:
+    descriptor = sys.stdin.fileno()
+    was_blocking = os.get_blocking(descriptor)
+    try:
+        os.set_blocking(descriptor, False)
+        yield
+    finally:
+        os.set_blocking(descriptor, was_blocking)
 
 
 def _next_part(lines: Iterator[str]) -> Iterator[str]:
@@ -106,6 +120,7 @@ def _next_part(lines: Iterator[str]) -> Iterator[str]:
 
 
 def compare(line: str) -> rpc_pb2.Compare:
+    """Parse a line such as `mod("job") > "0"`."""
     match = _COMPARE.fullmatch(line)
     if match is None:
         raise Failure(f'malformed comparison: {line}; write for example value("key") = "text" or mod("key") > "0"')
@@ -132,49 +147,72 @@ def _build_compare(target: object, method: str, operand: bytes | int) -> rpc_pb2
 
 
 def operation(line: str) -> txn.AnyRequest:
+    """Parse a line such as `put job "in work"`."""
     subcommand, *arguments = words(line)
-    if subcommand not in _SWITCHES_BY_OPERATION:
+    parsers: dict[str, Callable[[list[str]], txn.AnyRequest]] = {
+        "put": _parse_put,
+        "get": partial(_parse_get, line=line),  # one of its errors quotes the line
+        "del": _parse_delete,
+        "increment": _parse_increment,
+        "ttl": _parse_ttl_query,
+        "expire": _parse_expire,
+        "signal": _parse_signal,
+    }
+    if subcommand not in parsers:
         raise Failure(
             f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl, expire or signal"
         )
-    options = _build_parser(subcommand).parse_args(arguments)
-    key = os.fsencode(options.key)
-    if subcommand == "put":
-        return txn.put(
-            key,
-            os.fsencode(options.value),
-            ttl=parse_ttl(options.ttl, "put: --ttl"),
-            keep_ttl=options.keep_ttl,
-            lease=int(options.lease, 16),
-            prev_kv=options.prev_kv,
-            ignore_value=options.ignore_value,
-            ignore_lease=options.ignore_lease,
-        )
-    if subcommand == "signal":
-        signal = txn.signal(options.key, options.name, json_value("signal", options.value))
-        signal.is_exact = False  # refuse an id that several queues have
-        return signal
-    if subcommand == "ttl":
-        return txn.ttl(key)
-    if subcommand == "expire":
-        return txn.expire(key, new_ttl(options.ttl, options.persist))
-    if subcommand == "increment":
-        ttl = parse_ttl(options.ttl, "increment: --ttl")
-        return txn.increment(key, options.by, minimum=options.minimum, maximum=options.maximum, ttl=ttl)
-    return _range_operation(subcommand, options, line)
+    return parsers[subcommand](arguments)
 
 
-def _range_operation(subcommand: str, options: argparse.Namespace, line: str) -> txn.AnyRequest:
-    first, end = key_and_range(
-        subcommand,
-        options.key,
-        options.range_end,
-        range_end_option=None,
-        prefix=options.prefix,
-        from_key=options.from_key,
+class _Parser(argparse.ArgumentParser):
+    """A parser that raises Failure instead of exiting the process."""
+
+    def __init__(self, subcommand: str) -> None:
+        super().__init__(subcommand, add_help=False)
+
+    def add_switches(self, *flags: str) -> None:
+        for flag in flags:
+            self.add_argument(flag, action="store_true")
+
+    def error(self, message: str) -> NoReturn:
+        raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
+
+
+def _parse_put(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("put")
+    parser.add_argument("key")
+    parser.add_argument("value", nargs="?", default="")
+    parser.add_argument("--lease", default="0")
+    parser.add_argument("--ttl")
+    parser.add_switches("--prev-kv", "--ignore-value", "--ignore-lease", "--keep-ttl")
+    options = parser.parse_args(arguments)
+
+    return txn.put(
+        os.fsencode(options.key),
+        os.fsencode(options.value),
+        ttl=parse_ttl(options.ttl, "put: --ttl"),
+        keep_ttl=options.keep_ttl,
+        lease=int(options.lease, 16),
+        prev_kv=options.prev_kv,
+        ignore_value=options.ignore_value,
+        ignore_lease=options.ignore_lease,
     )
-    if subcommand == "del":
-        return txn.delete(first, end, prev_kv=options.prev_kv)
+
+
+def _parse_get(arguments: list[str], line: str) -> txn.AnyRequest:
+    parser = _Parser("get")
+    parser.add_argument("key")
+    parser.add_argument("range_end", nargs="?")
+    parser.add_switches("--prefix", "--from-key", "--keys-only", "--count-only")
+    parser.add_argument("--rev", type=int, default=0)
+    parser.add_argument("--limit", type=int, default=0)
+    parser.add_argument("--sort-by", default="")
+    parser.add_argument("--order", default="")
+    parser.add_argument("--consistency", choices=("l", "s"), default="l")  # linearizable or serializable
+    options = parser.parse_args(arguments)
+
+    first, end = _key_range("get", options)
     if options.sort_by.lower() not in SORT_BY or options.order.lower() not in ORDERS:
         raise usage(f"invalid txn request: {line}; see --sort-by and --order in `kvctl get --help`")
     return txn.get(
@@ -190,45 +228,68 @@ def _range_operation(subcommand: str, options: argparse.Namespace, line: str) ->
     )
 
 
-class _Parser(argparse.ArgumentParser):
-    """A parser that raises Failure instead of exiting the process."""
-
-    def error(self, message: str) -> NoReturn:
-        raise Failure(f"invalid txn request: {self.prog}: {message}; see `kvctl {self.prog} --help`")
-
-
-def _build_parser(subcommand: str) -> _Parser:
-    if subcommand == "signal":
-        parser = _Parser("task signal", add_help=False)
-        parser.add_argument("key", metavar="id")
-        parser.add_argument("name")
-        parser.add_argument("value", nargs="?", default="null")
-        return parser
-
-    parser = _Parser(subcommand, add_help=False)
+def _parse_delete(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("del")
     parser.add_argument("key")
-    if subcommand == "put":
-        parser.add_argument("value", nargs="?", default="")
-        parser.add_argument("--lease", default="0")
-    if subcommand in ("put", "increment"):
-        parser.add_argument("--ttl")
-    if subcommand in ("get", "del"):
-        parser.add_argument("range_end", nargs="?")
-    for flag in _SWITCHES_BY_OPERATION[subcommand]:
-        parser.add_argument(flag, action="store_true")
-    if subcommand == "get":
-        parser.add_argument("--rev", type=int, default=0)
-        parser.add_argument("--limit", type=int, default=0)
-        parser.add_argument("--sort-by", default="")
-        parser.add_argument("--order", default="")
-        parser.add_argument("--consistency", choices=("l", "s"), default="l")
-    if subcommand == "increment":
-        parser.add_argument("--by", type=int, default=1)
-        parser.add_argument("--minimum", type=int)
-        parser.add_argument("--maximum", type=int)
-    if subcommand == "expire":
-        parser.add_argument("ttl", nargs="?")
-    return parser
+    parser.add_argument("range_end", nargs="?")
+    parser.add_switches("--prefix", "--from-key", "--prev-kv")
+    options = parser.parse_args(arguments)
+
+    first, end = _key_range("del", options)
+    return txn.delete(first, end, prev_kv=options.prev_kv)
+
+
+def _key_range(subcommand: str, options: argparse.Namespace) -> tuple[bytes, bytes | None]:
+    return key_and_range(
+        subcommand,
+        options.key,
+        options.range_end,
+        range_end_option=None,
+        prefix=options.prefix,
+        from_key=options.from_key,
+    )
+
+
+def _parse_increment(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("increment")
+    parser.add_argument("key")
+    parser.add_argument("--ttl")
+    parser.add_argument("--by", type=int, default=1)
+    parser.add_argument("--minimum", type=int)
+    parser.add_argument("--maximum", type=int)
+    options = parser.parse_args(arguments)
+
+    key = os.fsencode(options.key)
+    ttl = parse_ttl(options.ttl, "increment: --ttl")
+    return txn.increment(key, options.by, minimum=options.minimum, maximum=options.maximum, ttl=ttl)
+
+
+def _parse_ttl_query(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("ttl")
+    parser.add_argument("key")
+    options = parser.parse_args(arguments)
+    return txn.ttl(os.fsencode(options.key))
+
+
+def _parse_expire(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("expire")
+    parser.add_argument("key")
+    parser.add_switches("--persist")
+    parser.add_argument("ttl", nargs="?")
+    options = parser.parse_args(arguments)
+    return txn.expire(os.fsencode(options.key), new_ttl(options.ttl, options.persist))
+
+
+def _parse_signal(arguments: list[str]) -> txn.AnyRequest:
+    parser = _Parser("task signal")
+    parser.add_argument("id")
+    parser.add_argument("name")
+    parser.add_argument("value", nargs="?", default="null")
+    options = parser.parse_args(arguments)
+
+    signal = txn.signal(options.id, options.name, json_value("signal", options.value))
+    signal.is_exact = False  # refuse an id that several queues have
+    return signal
 
 
 def words(line: str) -> list[str]:
@@ -267,7 +328,7 @@ def _unescape(escape: re.Match[str]) -> bytes:
     if octal_byte:
         return bytes([int(octal_byte, 8) & 0xFF])
     if letter in _BYTES_BY_ESCAPE:
-        return bytes([_BYTES_BY_ESCAPE[letter]])
+        return _BYTES_BY_ESCAPE[letter]
     if letter:
         raise Failure(f"{escape.string}: \\{letter} is not an escape sequence; write \\\\ for a backslash")
 

@@ -14,7 +14,7 @@ from kvstore.kvctl.commands.backup.destination import shipping_text
 from kvstore.kvctl.endpoints import UNPUBLISHED, Cluster, all_targets, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import duration, present, quote, size, write, write_fields
-from kvstore.kvctl.printers import header_fields, response_json
+from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -110,7 +110,7 @@ def _status_json(status: Status) -> dict[str, Any]:
 
 
 def _write_status_fields(url: str, status: Status) -> None:
-    header_fields(status.header, Version=status.version.encode(), DBSize=status.db_size, Leader=status.leader)
+    write_header_fields(status.header, Version=status.version.encode(), DBSize=status.db_size, Leader=status.leader)
     write_fields(IsLearner=status.is_learner, RaftIndex=status.raft_index, RaftTerm=status.raft_term)
     errors = " ".join(quote(error.encode()) for error in status.errors)
     write_fields(RaftAppliedIndex=status.raft_applied_index, Errors=f"[{errors}]", Endpoint=url.encode())
@@ -183,7 +183,7 @@ async def endpoint_hashkv(
     hashes = [(url, response) for url, response in responses if isinstance(response, HashKv)]
     if session.write_out is WriteOut.FIELDS:
         for url, result in hashes:
-            header_fields(result.header, Endpoint=url.encode(), Hash=result.hash)
+            write_header_fields(result.header, Endpoint=url.encode(), Hash=result.hash)
             write()
     else:
         document = [{"Endpoint": url, "HashKV": _hash_json(result)} for url, result in hashes]

@@ -51,13 +51,9 @@ async def export(
     revision = rev or counted.header.revision
     key_with_ttl = await session.client.find_ttl(raw_prefix)  # None if no key under the prefix has a TTL
     is_jsonl = destination.suffix == ".jsonl"
-    if key_with_ttl and not is_jsonl:
-        warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(key_with_ttl))
-    elif rev:
-        addition = "; keys have the TTLs that they have now" if key_with_ttl else ""
-        warn(f"any TTLs that keys had at revision {rev} are not exported{addition}")
+    _warn_of_lost_ttls(warn, key_with_ttl, is_jsonl, rev)
 
-    # `find_ttl` sees only the current keys, so it cannot rule out TTLs at an earlier revision.
+    # With --rev, a key may have expired since, so `find_ttl` misses it. Reading the TTLs finds and reports such keys.
     may_have_ttls = bool(key_with_ttl or rev)
     kvs = _read_keys(session.client, raw_prefix, revision, with_ttls=is_jsonl and may_have_ttls, warn=warn)
     with Progress("export", counted.count) as progress:
@@ -65,6 +61,19 @@ async def export(
             count = await _write_jsonl(destination, kvs, len(raw_prefix), progress)
         else:
             count = await _write_folder(destination, kvs, raw_prefix, left_out, progress)
+    _report(session, destination, count, revision, left_out)
+
+
+def _warn_of_lost_ttls(warn: Warnings, key_with_ttl: bytes | None, is_jsonl: bool, rev: int) -> None:
+    if key_with_ttl and not is_jsonl:
+        warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(key_with_ttl))
+    elif rev:  # the values are read at that revision, but the TTLs are always the current ones
+        current_ttls_note = "; keys have the TTLs that they have now" if key_with_ttl else ""
+        warn(f"any TTLs that keys had at revision {rev} are not exported{current_ttls_note}")
+
+
+def _report(session: Session, destination: Path, count: int, revision: int, left_out: LeftOut) -> None:
+    """Print the summary. Raises Failure if keys were skipped."""
     document = {"exported": count, "revision": revision, "left_out": left_out.reasons}
     session.show(document, f"exported {count} keys of revision {revision} to {destination}")
     if left_out.reasons:
@@ -77,7 +86,8 @@ async def _read_keys(client: "Client", prefix: bytes, revision: int, with_ttls: 
     async for page in pages(client, prefix, revision):
         deadlines = await read_deadlines(client, [kv.key for kv in page]) if with_ttls else {}
         for kv in page:
-            if with_ttls and kv.key not in deadlines:
+            is_gone = with_ttls and kv.key not in deadlines  # an existing key without a TTL maps to None
+            if is_gone:
                 warn(
                     f"keys that expired or were deleted since revision {revision} have no TTL in the file",
                     quote(kv.key),
@@ -112,17 +122,23 @@ async def _write_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut,
         if kv.lease:
             warn("leases are not exported to a directory, so imported copies will not expire", quote(kv.key))
         name = kv.key[len(prefix) :]
-        reason = refusal(name)
-        if not reason:
-            try:
-                _write_file(real_root, name, kv.value)
-                count += 1
-            except OSError as error:
-                reason = error.strerror or str(error)
-        if reason:
+        if reason := _try_write(real_root, name, kv.value):
             left_out.add(quote(kv.key), reason)
+        else:
+            count += 1
         progress.advance()
     return count
+
+
+def _try_write(root: str, name: bytes, value: bytes) -> str:
+    """Write a key's file. Return why that failed, or "" if it succeeded."""
+    if reason := refusal(name):
+        return reason
+    try:
+        _write_file(root, name, value)
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
 
 
 def refusal(name: bytes) -> str:

@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 
 
 WATCH_PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
-    WriteOut.SIMPLE: printers.watch_simple,
-    WriteOut.JSON: printers.watch_json,
-    WriteOut.FIELDS: printers.watch_fields,
+    WriteOut.SIMPLE: printers.write_watch_simple,
+    WriteOut.JSON: printers.write_watch_json,
+    WriteOut.FIELDS: printers.write_watch_fields,
 }
 
 
@@ -184,7 +184,7 @@ async def get(
 
 def _print_keys(session: Session, result: GetResult, count_only: bool, print_value_only: bool) -> None:
     if session.write_out is WriteOut.TABLE:
-        printers.kvs_table(result.kvs)
+        printers.write_kvs_table(result.kvs)
     elif session.write_out is WriteOut.SIMPLE and count_only:
         write(str(result.count))
     elif print_value_only:

@@ -8,7 +8,7 @@ from kvstore.client.errors import NotFound
 from kvstore.client.types import LeaseGrant, LeaseKept
 from kvstore.kvctl.arguments import lease_id
 from kvstore.kvctl.formats import base64_text, flush, write, write_fields, write_json
-from kvstore.kvctl.printers import header_fields, header_json, response_json
+from kvstore.kvctl.printers import header_json, response_json, write_header_fields
 from kvstore.kvctl.session import NoTable, Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -44,7 +44,7 @@ async def lease_revoke(session: NoTable, lease: LeaseId) -> None:
     number = lease_id(lease)
     result = await session.client.lease_revoke(number)
     if session.write_out is WriteOut.FIELDS:
-        header_fields(result.header)
+        write_header_fields(result.header)
     else:
         session.show(response_json(result.header), f"lease {number:016x} revoked")
 
@@ -99,7 +99,7 @@ async def lease_timetolive(
         fields = {"id": result.id, "ttl": result.ttl, "granted-ttl": result.granted_ttl, "keys": encoded_keys}
         write_json(header_json(result.header) | fields)
     elif session.write_out is WriteOut.FIELDS:
-        header_fields(result.header, ID=result.id, TTL=result.ttl, GrantedTTL=result.granted_ttl)
+        write_header_fields(result.header, ID=result.id, TTL=result.ttl, GrantedTTL=result.granted_ttl)
         for key in result.keys:
             write_fields(Key=key)
     elif result.ttl < 0:
@@ -118,7 +118,7 @@ async def lease_list(session: NoTable) -> None:
     """
     result = await session.client.leases(only_readable=True)
     if session.write_out is WriteOut.FIELDS:
-        header_fields(result.header)
+        write_header_fields(result.header)
         for lease in result.ids:
             write_fields(ID=lease)
     else:
@@ -133,6 +133,6 @@ def _show_renewal(session: Session, renewal: LeaseKept) -> None:
 
 def _show_ttl(session: Session, lease: LeaseGrant | LeaseKept, line: str, **more_json: str) -> None:
     if session.write_out is WriteOut.FIELDS:
-        header_fields(lease.header, ID=lease.id, TTL=lease.ttl)
+        write_header_fields(lease.header, ID=lease.id, TTL=lease.ttl)
     else:
         session.show({**header_json(lease.header), "ID": lease.id, "TTL": lease.ttl, **more_json}, line)

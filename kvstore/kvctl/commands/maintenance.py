@@ -9,7 +9,7 @@ from kvstore.client.types import Alarm, Header
 from kvstore.kvctl.endpoints import Cluster, targets
 from kvstore.kvctl.failures import ExitCode, Failure
 from kvstore.kvctl.formats import present, write, write_fields, write_json, write_table
-from kvstore.kvctl.printers import header_fields, response_json
+from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
@@ -141,7 +141,7 @@ def write_alarms(header: Header, alarms: tuple[Alarm, ...], write_out: WriteOut)
     elif write_out is WriteOut.TABLE:
         write_table(("MEMBER ID", "ALARM"), [(f"{alarm.member_id:x}", alarm.type) for alarm in alarms])
     elif write_out is WriteOut.FIELDS:
-        header_fields(header)
+        write_header_fields(header)
         for alarm in alarms:
             write_fields(MemberID=alarm.member_id, AlarmType=alarm.type)
             write()

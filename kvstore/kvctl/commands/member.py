@@ -11,7 +11,7 @@ from kvstore.errors import LEADER_CHANGED
 from kvstore.kvctl.endpoints import Cluster, query_each, targets
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import present, quote, write, write_fields, write_json
-from kvstore.kvctl.printers import header_fields, response_json
+from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
@@ -50,7 +50,7 @@ def _row(member: Member) -> tuple[object, ...]:
 
 
 def _write_member_fields(result: MemberList) -> None:
-    header_fields(result.header)
+    write_header_fields(result.header)
     for member in result.members:
         write_fields(ID=member.id, Name=member.name.encode())
         for url in member.peer_urls:

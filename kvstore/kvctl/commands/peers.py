@@ -10,7 +10,7 @@ from kvstore.client.errors import Unavailable, Unimplemented
 from kvstore.client.types import Peer, PeerList
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped, flush, present, quote, write, write_json, write_table
-from kvstore.kvctl.printers import header_fields, response_json
+from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -79,7 +79,7 @@ def _write(cluster: PeerList, write_out: WriteOut) -> None:
     elif write_out is WriteOut.TABLE:
         write_table(TITLES, [_row(peer, names) for peer in cluster.peers])
     elif write_out is WriteOut.FIELDS:
-        header_fields(cluster.header)
+        write_header_fields(cluster.header)
         for peer in cluster.peers:
             for title, text in zip(TITLES, _row(peer, names), strict=True):
                 name = title if title == "ID" else title.capitalize()

@@ -9,7 +9,7 @@ from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
 from kvstore.kvctl.commands.access.auth import warn_of_readers
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
-from kvstore.kvctl.printers import header_fields, response_json
+from kvstore.kvctl.printers import response_json, write_header_fields
 from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
@@ -117,7 +117,7 @@ def write_role(session: Session, role: "Role") -> None:
     if session.is_json:
         write_json(response_json(role.header, perm=list(map(_permission_json, role.permissions))))
     elif session.write_out is WriteOut.FIELDS:
-        header_fields(role.header)
+        write_header_fields(role.header)
         for permission in role.permissions:
             write(f'"PermType" :  {permission.kind.upper()}')
             write_fields(Key=permission.key, RangeEnd=permission.range_end)

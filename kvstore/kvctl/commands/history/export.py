@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Annotated, Any, Final
@@ -37,7 +38,23 @@ GROUP_ROWS: Final = 10_000  # rows per Parquet row group; a whole group is buffe
 _FORMULA: Final = re.compile("[-=+@\uff0d\uff1d\uff0b\uff20]")
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?")  # such as -1.5, which is not a formula
 
-Writer = Iterator[Callable[[Change], object]]  # a context manager that yields a function to write one change
+WriteChange = Callable[[Change], object]  # each format has a context manager in WRITERS that yields such a function
+
+
+@dataclass(slots=True)
+class _Tally:
+    """Counts the exported changes, and those that the file may not show in full."""
+
+    total: int = 0
+    erased: int = 0
+    with_ttl: int = 0
+
+    def add(self, change: Change) -> None:
+        self.total += 1
+        if change.event.kv.erased:
+            self.erased += 1
+        if change.event.ttl or change.event.expired or change.ttl_changes:
+            self.with_ttl += 1
 
 
 async def history_export(
@@ -61,10 +78,10 @@ async def history_export(
 
     kvctl history export all.jsonl
     """
-    writer = WRITERS.get(file.suffix)
-    if writer is None:
+    open_writer = WRITERS.get(file.suffix)
+    if open_writer is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
-    count = erased_count = ttl_count = 0
+    tally = _Tally()
     changes = session.client.history(
         **key_arguments("history export", key, prefix=prefix),
         **from_arguments(from_),
@@ -72,46 +89,48 @@ async def history_export(
         user=by,
         only=change_type(only),
     )
-    with replacing(str(file)) as out, writer(out) as add:
+    with replacing(str(file)) as out, open_writer(out) as write_change:
         async for change in changes:
-            add(change)
-            count += 1
-            if change.event.kv.erased:
-                erased_count += 1
-            if change.event.ttl or change.event.expired or change.ttl_changes:
-                ttl_count += 1
+            write_change(change)
+            tally.add(change)
 
-    if ttl_count and writer is not json_lines:
-        say(f"Changes whose TTL or expiry only a .jsonl file would show: {ttl_count}")
-    if erased_count:
-        say(f"Values that are empty because they were erased: {erased_count}")
-    write(f"exported {count} changes to {file}")
+    if tally.with_ttl and open_writer is not json_lines:
+        say(f"Changes whose TTL or expiry only a .jsonl file would show: {tally.with_ttl}")
+    if tally.erased:
+        say(f"Values that are empty because they were erased: {tally.erased}")
+    write(f"exported {tally.total} changes to {file}")
 
 
 @contextmanager
-def json_lines(out: IO[bytes]) -> Writer:
+def json_lines(out: IO[bytes]) -> Iterator[WriteChange]:
     yield lambda change: out.write(json.dumps(change_json(change)).encode() + b"\n")
 
 
 @contextmanager
-def csv_rows(out: IO[bytes]) -> Writer:
+def csv_rows(out: IO[bytes]) -> Iterator[WriteChange]:
     writer = csv.writer(codecs.getwriter("utf-8")(out))
     writer.writerow(TITLES)
     altered = 0
 
-    def add(change: Change) -> None:
+    def write_change(change: Change) -> None:
         nonlocal altered
         values = _column_values(change)
-        cells = [cell(value) for value in values]
+        cells = [cell(value) for value in values]  # safe to open in a spreadsheet
         for value, cell_value in zip(values, cells, strict=True):
-            is_unchanged = value in (cell_value, str(cell_value).encode())  # a value may be bytes
-            if not is_unchanged:
+            if _is_altered(value, cell_value):
                 altered += 1
         writer.writerow(cells)
 
-    yield add
+    yield write_change
     if altered:
         say(f"Cells that were escaped, or prefixed with ' as possible formulas (a .jsonl file is exact): {altered}")
+
+
+def _is_altered(value: object, cell_value: object) -> bool:
+    """Return whether a cell differs from its value, other than by being decoded."""
+    if isinstance(value, bytes):
+        return value != str(cell_value).encode()
+    return value != cell_value
 
 
 def _column_values(change: Change) -> tuple[Any, ...]:
@@ -145,7 +164,7 @@ def cell(value: Any) -> Any:
 
 
 @contextmanager
-def parquet_rows(out: IO[bytes]) -> Writer:
+def parquet_rows(out: IO[bytes]) -> Iterator[WriteChange]:
     try:
         pyarrow = import_module("pyarrow")
         parquet = import_module("pyarrow.parquet")
@@ -168,14 +187,14 @@ def parquet_rows(out: IO[bytes]) -> Writer:
         writer.write_batch(pyarrow.RecordBatch.from_pylist(rows, schema))
         rows.clear()
 
-    def add(change: Change) -> None:
+    def write_change(change: Change) -> None:
         fields = dict(zip(TITLES, _column_values(change), strict=True))
         fields["time"] = change.time_ns // 1000 or None  # microseconds; 0 means that the time is unknown
         rows.append(fields)
         if len(rows) >= GROUP_ROWS:
             write_group()
 
-    yield add
+    yield write_change
     if rows:
         write_group()
     writer.close()

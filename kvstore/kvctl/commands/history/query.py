@@ -26,7 +26,7 @@ from kvstore.kvctl.changes import (
 )
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, present, say, text_of, write, write_json
-from kvstore.kvctl.printers import kv_fields, kv_json, kvs_table, value_text
+from kvstore.kvctl.printers import kv_json, value_text, write_kv_fields, write_kvs_table
 from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
@@ -136,7 +136,7 @@ async def history_state(
         if session.is_json:
             write_json(kv_json(kv))
         elif session.write_out is WriteOut.FIELDS:
-            kv_fields(kv)
+            write_kv_fields(kv)
         elif session.write_out is WriteOut.TABLE:
             rows.append(kv)
         elif keys_only:
@@ -145,7 +145,7 @@ async def history_state(
             write(f"{text_of(kv.key)}\t{value_text(kv)}")
         flush()
     if session.write_out is WriteOut.TABLE:
-        kvs_table(rows, value_text)
+        write_kvs_table(rows, value_text)
     if past.kvs.more:
         say("There are more keys: raise --limit")
 

@@ -90,6 +90,9 @@ class _StartRevisions(NamedTuple):
     def of_key(self, key: bytes) -> int:
         return self.topic_keys if key.startswith(TOPIC_KEYS) else self.ordinary_keys
 
+    def needs_replay(self, change: Change) -> bool:
+        return change.revision > self.of_key(change.event.kv.key)
+
 
 async def _find_start_revisions(client: "Client", target_revision: int) -> _StartRevisions | None:
     """Return the revisions at which to copy the keys, or None if the rebuild can start from the empty store."""
@@ -97,16 +100,24 @@ async def _find_start_revisions(client: "Client", target_revision: int) -> _Star
         retention = await client.history_retention()
     except Unimplemented:  # an older member, which never prunes history
         return None
+
+    # Topics are pruned furthest, so their history is complete only from where that of all keys is.
     all_keys_retained_from = retention.whole_revision
     topics_start = min(all_keys_retained_from, target_revision)
     if topics_start == EMPTY_STORE_REVISION:
         return None
 
-    ordinary_start = topics_start
-    async for oldest_change in client.history(limit=1):
-        history_start = max(oldest_change.revision, retention.first_revision)
-        ordinary_start = min(history_start, topics_start)
+    history_start = await _history_start(client, retention.first_revision)
+    ordinary_start = topics_start if history_start is None else min(history_start, topics_start)
     return _StartRevisions(ordinary_start, topics_start)
+
+
+async def _history_start(client: "Client", first_retained_revision: int) -> int | None:
+    """Return the oldest revision from which changes can be replayed, or None if the history has no changes."""
+    oldest_changes = [change async for change in client.history(limit=1)]
+    if not oldest_changes:
+        return None
+    return max(oldest_changes[-1].revision, first_retained_revision)
 
 
 @final
@@ -125,19 +136,24 @@ class Replica:
             await self.replay(client.history(to_revision=revision))
             return
 
+        await self._copy_start_state(client, starts)
+        if starts.ordinary_keys < revision:
+            await self._replay_after(client, starts, revision)
+
+    async def _copy_start_state(self, client: "Client", starts: _StartRevisions) -> None:
         self._database.execute("BEGIN")
         await self._copy_keys(client, _ALL_KEYS, starts.ordinary_keys, starts)
         if starts.topic_keys > starts.ordinary_keys:
             await self._copy_keys(client, TOPIC_KEYS, starts.topic_keys, starts)
         self._database.execute("COMMIT")
 
-        if starts.ordinary_keys < revision:
-            changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
-            # The client warns that some messages were pruned. They are not needed, because the keys of topics were
-            # copied at a later revision.
-            with warnings.catch_warnings(action="ignore", category=UserWarning):
-                uncopied = (change async for change in changes if change.revision > starts.of_key(change.event.kv.key))
-                await self.replay(uncopied)
+    async def _replay_after(self, client: "Client", starts: _StartRevisions, revision: int) -> None:
+        """Replay the changes up to `revision` that the copied keys do not reflect yet."""
+        changes = client.history(from_revision=starts.ordinary_keys + 1, to_revision=revision)
+        # The client warns that some messages were pruned. They are not needed, because the keys of topics were
+        # copied at a later revision.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            await self.replay(change async for change in changes if starts.needs_replay(change))
 
     async def _copy_keys(self, client: "Client", prefix: bytes, revision: int, starts: _StartRevisions) -> None:
         """Insert the keys under the prefix as they were at `revision`, if that is their start revision."""
@@ -146,7 +162,8 @@ class Replica:
         with warnings.catch_warnings(action="ignore", category=UserWarning):
             kvs = await client.state_at(prefix, prefix=True, revision=revision)
         async for kv in kvs:
-            if starts.of_key(kv.key) == revision:
+            is_copied_later = starts.of_key(kv.key) > revision  # only a topic's key can be
+            if not is_copied_later:
                 self.has_erased |= kv.erased
                 self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
 

@@ -30,6 +30,21 @@ KEYS_MAX: Final = 10_000  # maximum keys per `history restore`; higher than any 
 
 
 @dataclass(frozen=True, slots=True)
+class _Point:
+    """A point in the history, which can be either end of a `Client.diff`."""
+
+    at: dict[str, Any]  # {"revision": 7} or {"time": ...}
+
+    def as_start(self) -> dict[str, Any]:
+        """Return the argument `from_revision` or `from_time`."""
+        return {f"from_{unit}": value for unit, value in self.at.items()}
+
+    def as_end(self) -> dict[str, Any]:
+        """Return the argument `to_revision` or `to_time`."""
+        return {f"to_{unit}": value for unit, value in self.at.items()}
+
+
+@dataclass(frozen=True, slots=True)
 class _Plan:
     changes: "list[Difference]"
     skipped: Counter[str]  # the number of keys that differ but are not restored, by reason
@@ -62,30 +77,33 @@ async def history_restore(
         raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
     raw_prefix = os.fsencode(prefix)
     client = session.client
-    past = at_arguments(at)  # parse it only once, since the meaning of "2h ago" changes
-    # `past` is {"revision": ...} or {"time": ...}. The plan needs a diff that starts at that point, and the comparison
-    # of TTLs needs a diff that ends there.
-    from_past = {f"from_{unit}": value for unit, value in past.items()}
-    to_past = {f"to_{unit}": value for unit, value in past.items()}
+    past = _Point(at_arguments(at))  # parse it only once, since the meaning of "2h ago" changes
 
-    plan = await _make_plan(client, raw_prefix, from_past)
+    plan = await _make_plan(client, raw_prefix, past)
     _print_plan(session, plan.changes, plan.skipped)
-    await _report_ttl_differences(client, raw_prefix, to_past, plan.current_revision)
+    await _report_ttl_differences(client, raw_prefix, past, plan.current_revision)
     point_text = revision_text(plan.past_revision, plan.past_time_ns)
     if not plan.changes:
         keys = "other keys" if plan.skipped else "keys"
         say(f"Nothing to restore: the {keys} have the values that they had at {point_text}")
         return
 
+    await _confirm_and_commit(client, raw_prefix, plan, point_text, yes)
+    await _check_nothing_remains(client, raw_prefix, plan)
+
+
+async def _confirm_and_commit(client: "Client", prefix: bytes, plan: _Plan, point_text: str, yes: bool) -> None:
     # Fail before the prompt if the transaction is too large or not permitted.
-    await _commit(client, raw_prefix, plan, dry_run=True)
+    await _commit(client, prefix, plan, dry_run=True)
     if not yes:
         typer.confirm(f"Restore {_key_count(plan.changes)} to {point_text}?", abort=True, err=True)
-    revision = await _commit(client, raw_prefix, plan)
+    revision = await _commit(client, prefix, plan)
     say(f"Changed {_key_count(plan.changes)} in revision {revision}; `--at {revision - 1}` undoes this")
 
+
+async def _check_nothing_remains(client: "Client", prefix: bytes, plan: _Plan) -> None:
     # The transaction's comparison cannot detect a key that was deleted since the plan was made, so plan again.
-    remaining = await _make_plan(client, raw_prefix, {"from_revision": plan.past_revision})
+    remaining = await _make_plan(client, prefix, _Point({"revision": plan.past_revision}))
     if remaining.changes:
         raise Failure(
             f"{_key_count(remaining.changes)} more changed in the meantime: run the command again to restore them too"
@@ -105,29 +123,40 @@ def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[
         say(f"Keys that get no TTL, because the history does not know whether they had one: {len(with_unknown_ttl)}")
 
 
-async def _make_plan(client: "Client", prefix: bytes, from_past: dict[str, Any]) -> _Plan:
+async def _make_plan(client: "Client", prefix: bytes, past: _Point) -> _Plan:
     """Plan the changes that undo everything since a point. Raises Failure if they cannot be made."""
-    diff = await client.diff(prefix, prefix=True, **from_past)
+    diff = await client.diff(prefix, prefix=True, **past.as_start())
     changes: list[Difference] = []
     skipped: Counter[str] = Counter()
     async for difference in diff:
-        # Restoring a stream's version would make new events reuse the numbers of earlier events.
-        if is_internal(difference.key) or difference.key.startswith(STREAM_KEYS):
-            skipped["hold messages, offsets or stream versions"] += 1
-        elif any(kv is not None and kv.lease for kv in (difference.before, difference.after)):
-            skipped["have or had a lease"] += 1
+        if reason := _skip_reason(difference):
+            skipped[reason] += 1
         elif len(changes) == KEYS_MAX:
             raise _too_large_error(f"more than {KEYS_MAX} keys")
         else:
             changes.append(_reversed(difference))
 
+    _refuse_erased(changes)
+    return _Plan(changes, skipped, diff.from_revision, diff.from_time_ns, diff.to_revision)
+
+
+def _skip_reason(difference: "Difference") -> str | None:
+    """Return the words that follow "Keys skipped because they", or None if the key is to be restored."""
+    # Restoring a stream's version would make new events reuse the numbers of earlier events.
+    if is_internal(difference.key) or difference.key.startswith(STREAM_KEYS):
+        return "hold messages, offsets or stream versions"
+    if any(kv is not None and kv.lease for kv in (difference.before, difference.after)):
+        return "have or had a lease"
+    return None
+
+
+def _refuse_erased(changes: "list[Difference]") -> None:
     for change in changes:
         if change.after is not None and change.after.erased:
             raise Failure(
                 f"the value that {quote(change.key)} had at that point has been erased, and nothing was restored: "
                 "choose another point, or a prefix without this key"
             )
-    return _Plan(changes, skipped, diff.from_revision, diff.from_time_ns, diff.to_revision)
 
 
 def _reversed(difference: "Difference") -> "Difference":
@@ -141,10 +170,10 @@ def _reversed(difference: "Difference") -> "Difference":
     )
 
 
-async def _report_ttl_differences(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
+async def _report_ttl_differences(client: "Client", prefix: bytes, past: _Point, current_revision: int) -> None:
     """Print the keys whose value is the same as at `past` but whose TTL differs. A diff omits such keys."""
     old_ttls = await _read_ttls(client, prefix, past)
-    new_ttls = await _read_ttls(client, prefix, {"to_revision": revision})
+    new_ttls = await _read_ttls(client, prefix, _Point({"revision": current_revision}))
     lines = []
     for (key, value_hash), old_ttl in old_ttls.items():
         new_ttl = new_ttls.get((key, value_hash))
@@ -156,10 +185,10 @@ async def _report_ttl_differences(client: "Client", prefix: bytes, past: dict[st
         say("\n".join(lines))
 
 
-async def _read_ttls(client: "Client", prefix: bytes, to: dict[str, Any]) -> dict[tuple[bytes, int], float]:
-    """Return the known TTLs at the point `to`, as a mapping from (key, hash of the value) to seconds."""
+async def _read_ttls(client: "Client", prefix: bytes, point: _Point) -> dict[tuple[bytes, int], float]:
+    """Return the known TTLs at a point, as a mapping from (key, hash of the value) to seconds."""
     # A diff against the empty store lists every key with its TTL.
-    diff = await client.diff(prefix, prefix=True, from_revision=EMPTY_STORE_REVISION, **to, limit=KEYS_MAX)
+    diff = await client.diff(prefix, prefix=True, from_revision=EMPTY_STORE_REVISION, **point.as_end(), limit=KEYS_MAX)
     ttls = {}
     async for difference in diff:
         kv = difference.after

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Collection
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -88,11 +88,7 @@ async def task_delete(
     )
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
-    selects_by_filter = bool(filters) or select_all
-    if bool(ids) == selects_by_filter:  # both were given, or neither was
-        raise usage("task delete: give either IDs, or filters or --all")
-    if "" in (*ids, *filters.values()):
-        raise usage("task delete: an ID or a filter is empty")
+    _check_selection(ids, filters, select_all)
     if not (yes or dry_run or sys.stdin.isatty()):
         raise usage("task delete prompts for confirmation; add --yes when stdin is not a terminal")
     if erase:  # fail before anything is deleted if the user may not erase
@@ -100,16 +96,18 @@ async def task_delete(
 
     if dry_run:
         plan = await _delete(session, ids, filters, dry_run=True)
-        session.show(present(ids=list(plan.ids), refused=plan.reasons or None), *map(escaped, plan.ids))
-        _say_refusals(plan)
+        _show_plan(session, plan)
         return
 
-    confirmed_ids = None
+    confirmed_ids = None  # with --yes, every matching task is deleted
     if not yes:
         plan = await _delete(session, ids, filters, dry_run=True)
         _confirm(plan, erase)
         confirmed_ids = plan.ids
-    with advise_on_failure(ERASE_ALL_COMMANDS) if erase else nullcontext():
+
+    # If the deletion stops halfway, the user must be told how to erase the tasks that are already deleted.
+    erasure_advice: AbstractContextManager[None] = advise_on_failure(ERASE_ALL_COMMANDS) if erase else nullcontext()
+    with erasure_advice:
         result = await _delete(session, ids, filters, among=confirmed_ids)
 
     _say_refusals(result)
@@ -120,6 +118,23 @@ async def task_delete(
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
+
+
+def _check_selection(ids: list[str], filters: "DeletionFilters", select_all: bool) -> None:
+    selects_by_filter = bool(filters) or select_all
+    if bool(ids) == selects_by_filter:  # both were given, or neither was
+        raise usage("task delete: give either IDs, or filters or --all")
+    if "" in (*ids, *filters.values()):
+        raise usage("task delete: an ID or a filter is empty")
+
+
+def _show_plan(session: Session, plan: "Deleted") -> None:
+    document = present(ids=list(plan.ids))  # the JSON omits empty fields
+    if plan.reasons:
+        document["refused"] = plan.reasons
+    lines = [escaped(id_) for id_ in plan.ids]
+    session.show(document, *lines)
+    _say_refusals(plan)
 
 
 async def _delete(
@@ -136,6 +151,7 @@ async def _delete(
     """
     if ids:
         return await _delete_by_id(session, ids, dry_run)
+    # `everything` only permits a call without filters, as --all makes. Any filters still apply.
     return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
 
 
@@ -191,17 +207,28 @@ async def _erase_and_report(session: Session, result: "Deleted", wait_seconds: f
         raise Failure(_NOT_ERASED)
 
     say(f"Deleted {counted(result.deleted, 'task')}.")
-    for parent in sorted(result.parents - set(result.ids)):
-        with advise_on_failure(ERASE_ALL_COMMANDS), suppress(NotFound):
-            # If the parent no longer exists, this request raises NotFound, which skips the warning.
-            await session.client.tasks.get(parent)
-            say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
+    with advise_on_failure(ERASE_ALL_COMMANDS):
+        await _warn_of_remaining_parents(session, result)
 
     erasure_number = await erase_deleted_tasks(session.client, result.ids)
     status = await history_erase.wait_for_erasure(session.client, erasure_number, wait_seconds)
     document = _counts_json(result) | {"erasure": erasure_number} | history_erase.members_json(status, erasure_number)
     session.show(document, str(result.deleted))
     history_erase.report_outcome(session, status, erasure_number, _FINISHED_MESSAGE, _COPIES_NOTE)
+
+
+async def _warn_of_remaining_parents(session: Session, result: "Deleted") -> None:
+    for parent in sorted(result.parents - set(result.ids)):
+        if await _task_exists(session, parent):
+            say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
+
+
+async def _task_exists(session: Session, id_: str) -> bool:
+    try:
+        await session.client.tasks.get(id_)
+    except NotFound:
+        return False
+    return True
 
 
 def _say_refusals(result: "Deleted") -> None:
