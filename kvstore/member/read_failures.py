@@ -4,7 +4,6 @@ Normally the member exits. With --repair-from-peers, a member whose store is cor
 store with a peer's copy.
 """
 
-import contextlib
 from collections.abc import Iterable
 
 from kvstore.member.exits import NeedsRepair, OnFatal
@@ -28,19 +27,23 @@ class ReadFailureHandler:
 
     def handle(self, error: StoreError) -> None:
         """Stop the member, unless the store is still being opened and can be repaired right away."""
+        cause: Exception = error
         if isinstance(error, StoreCorrupt):
             is_opening = not self._members  # the membership is read from the store
             if is_opening and self._may_repair:
                 return  # the code that opens the store also repairs it
             has_peers = len(self._members) > 1
             if has_peers:
-                self._request_repair(error)
-        self._on_fatal(error)
+                is_marked = self._mark_corrupt(error)
+                if is_marked and self._may_repair:
+                    cause = NeedsRepair(str(error))
+        self._on_fatal(cause)  # never returns: it restarts the process for NeedsRepair, and exits otherwise
 
-    def _request_repair(self, error: StoreCorrupt) -> None:
-        """Mark the data directory as corrupt, and restart if the operator has allowed repairs."""
-        with contextlib.suppress(OSError):  # the corruption must be reported even if the mark cannot be written
-            # An undecided repair waits for a later start with --repair-from-peers.
+    def _mark_corrupt(self, error: StoreCorrupt) -> bool:
+        """Mark the data directory as corrupt for the next start. Return whether the mark was written."""
+        try:
+            # Without --repair-from-peers, the mark only records the corruption, until a later start has that flag.
             repair.mark(self._data_dir, str(error), self._members, is_decided=self._may_repair)
-            if self._may_repair:
-                self._on_fatal(NeedsRepair(str(error)))
+        except OSError:  # the corruption must be reported even so
+            return False
+        return True

@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.connections import AppInterface
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, take_function
-from kvstore.tasks.key_use import check_outside
+from kvstore.tasks.key_use import refuse_write_in_range
 from kvstore.tasks.merging import (
     Write,
     inherit_prev_kv,
@@ -41,7 +41,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Read(NamedTuple):
+class _CheckedRead(NamedTuple):
     value: bytes | None
     mod_revision: int
 
@@ -62,11 +62,14 @@ class Change:
         self.tasks: list[Task] = []
         self._app = app
         self._limits = limits
-        self._bytes = 0  # the encoded size of all that has been collected
+        self._encoded_bytes = 0  # the encoded size of all that has been collected
+
+        # Indexes of `operations`, for merging writes and for refusing those that conflict
         self._writes: dict[bytes, Write] = {}  # by key: its put, delete or increment in `operations`
         self._increment_options: dict[bytes, object] = {}  # by key: the bounds and the TTL as the caller gave them
         self._range_deletes: list[DeleteRangeRequest] = []
-        self._reads: dict[bytes, _Read] = {}  # by key: the reads that the commit checks
+
+        self._reads: dict[bytes, _CheckedRead] = {}  # by key: the reads that the commit checks
 
     # Collecting conditions, writes and tasks
 
@@ -87,15 +90,11 @@ class Change:
         """Add a write, which replaces an earlier write of the same key. The arguments are those of `Client.put`."""
         put = ops.put(key, value, ttl=ttl, keep_ttl=keep_ttl, **options)
         earlier = self._writes.get(put.key)
-        if earlier is None:
-            self._write(put)
-            return
-
-        # The key has an earlier write, which this put replaces.
-        if needs_stored_key(put, earlier, keep_ttl=keep_ttl):
+        # A put cannot keep the stored value, lease or TTL if an earlier write may have changed it.
+        if earlier is not None and needs_stored_key(put, earlier, keep_ttl=keep_ttl):
             raise _already_written(put.key)
         self._write(put)
-        if not keep_ttl:
+        if earlier is not None and not keep_ttl:
             override_expires(self.operations, put, ttl)  # an earlier `expire` of the key must not undo this TTL
 
     def delete(self, key: Bytes, range_end: Bytes | None = None, **options: Unpack[ops.DeleteOptions]) -> None:
@@ -103,7 +102,7 @@ class Change:
         delete = ops.delete(key, range_end, **options)
         if delete.range_end:
             for write in self._writes.values():
-                check_outside(delete, write)
+                refuse_write_in_range(delete, write)
             self._append(delete)
             self._range_deletes.append(delete)
         else:
@@ -194,24 +193,25 @@ class Change:
 
     async def aget(self, key: Bytes, *, check: bool = True) -> bytes | None:
         """Like `get`, for coroutines."""
-        name = to_bytes(key)
-        if written := written_value(self.operations, self._writes, name):
+        raw_key = to_bytes(key)
+        if written := written_value(self.operations, self._writes, raw_key):
             return written.value
 
         if check:
-            stored = await self._checked_read(name)
+            stored = await self._checked_read(raw_key)
         else:
-            stored = (await self._read(lambda client: client.get(name))).value
-        return incremented(self._writes, name, stored)  # adds the key's pending increment, if it has one
+            stored = (await self._call_client(lambda client: client.get(raw_key))).value
+        return incremented(self._writes, raw_key, stored)  # adds the key's pending increment, if it has one
 
     async def _checked_read(self, key: bytes) -> bytes | None:
         """Read a key once, and remember its revision for the conditions of the commit."""
         if key not in self._reads:
-            if self.operations or self.tasks:  # without anything to commit, a read does not count towards the limits
+            has_effects = self.operations or self.tasks
+            if has_effects:  # otherwise the read does not become a condition, so it does not count towards the limits
                 self._reserve(len(key), compares=1)
-            stored = await self._read(lambda client: client.get(key))
+            stored = await self._call_client(lambda client: client.get(key))
             revision = stored.kvs[0].mod_revision if stored.kvs else 0  # a missing key compares as revision 0
-            self._reads.setdefault(key, _Read(stored.value, revision))  # a concurrent read may have come first
+            self._reads.setdefault(key, _CheckedRead(stored.value, revision))  # a concurrent read may have come first
         return self._reads[key].value
 
     def ttl(self, key: Bytes) -> float | None:
@@ -220,10 +220,10 @@ class Change:
 
     async def attl(self, key: Bytes) -> float | None:
         """Like `ttl`, for coroutines."""
-        name = to_bytes(key)
-        return await self._read(lambda client: client.ttl(name))
+        raw_key = to_bytes(key)
+        return await self._call_client(lambda client: client.ttl(raw_key))
 
-    async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
+    async def _call_client(self, call: Callable[[Client], Awaitable[T]]) -> T:
         if self._app is None:
             raise RuntimeError("this attempt has no app to read keys with; in a test, use InlineAttempt")
         return await call(self._app.client)
@@ -237,11 +237,11 @@ class Change:
     def _write(self, write: Write) -> None:
         """Add a write of a single key, or merge it with an earlier write of that key."""
         for delete in self._range_deletes:
-            check_outside(delete, write)
+            refuse_write_in_range(delete, write)
 
         earlier = self._writes.get(write.key)
         position = None if earlier is None else position_of(self.operations, earlier)
-        if position is None:
+        if position is None:  # this is the key's first write, or the program has removed the other from `operations`
             self._append(write)
         else:
             self._replace(position, write)
@@ -250,8 +250,9 @@ class Change:
     def _replace(self, position: int, write: Write) -> None:
         """Replace the key's earlier write, which is at `position`. Raises InvalidOption if they cannot be merged."""
         earlier = self._writes[write.key]
+        # The write takes the earlier one's place, unless a range delete of the key came between. Then it goes last.
         new_position = merged_position(self.operations, position, earlier, write)
-        inherit_prev_kv(earlier, write)
+        inherit_prev_kv(earlier, write)  # return the previous value if either write asks for it
         self._reserve(write.ByteSize() - earlier.ByteSize())
         del self.operations[position]
         self.operations.insert(new_position, write)
@@ -265,14 +266,15 @@ class Change:
                 f"a transaction can have {self._limits.txn_ops} operations, and as many conditions and checked reads "
                 "(--max-txn-ops)"
             )
-        if self._limits.request_bytes and self._bytes + size > self._limits.request_bytes:
+        if self._limits.request_bytes and self._encoded_bytes + size > self._limits.request_bytes:
             raise RequestTooLarge(f"a transaction can have {self._limits.request_bytes} bytes (--max-request-bytes)")
-        self._bytes += size
+        self._encoded_bytes += size
 
     def _conditions(self) -> list[Compare]:
         """Return the comparisons of the commit. Reads are checked only if there are writes or tasks to commit."""
         conditions = [*self.compares]
-        if self.operations or self.tasks:
+        has_effects = self.operations or self.tasks
+        if has_effects:
             for key, read in self._reads.items():
                 conditions.append(ops.mod_revision(key).equals(read.mod_revision))
         return conditions

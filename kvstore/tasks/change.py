@@ -79,7 +79,7 @@ def never() -> bool:
 class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
-    # These defaults apply outside a worker. See `assigned_attempt`.
+    # The parts of an assignment. `assigned_attempt` sets them, and these defaults apply outside a worker.
     _task = Task()  # the source of `headers`, which are decoded only on demand
     _journal: TaskJournalResponse | None = None  # a workflow run's journal, if it came with the assignment
     _time_limit: TimeLimit | None = None  # set if the task has a `run_timeout`, unless it runs on the worker's loop
@@ -88,7 +88,7 @@ class Attempt(Change):
         self,
         id_: str,
         number: int,
-        tell: Callable[[str], None],  # receives the texts of `progress`
+        tell: Callable[[str], None],  # reports progress; the parameter's name is part of the public API
         results: Sequence[Any] = (),
         token: int = 0,
         *,
@@ -96,15 +96,19 @@ class Attempt(Change):
         on_outage: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(app)
+
+        # What the task's function may read
         self.results = results  # in the final task of a group, the results of the other tasks
         self.id = id_  # the task's id, which is the same in every attempt
         self.name = ""  # the name of the task, or of the workflow's step
         # A key for outside services to recognise a repeated call: the task's id, or a key of the workflow's step.
         self.idempotency_key = id_
-        self.failure: FailedTask | None = None  # in a failure handler, the task that was dead-lettered
+        self.failure: FailedTask | None = None  # in a failure handler, the other task, which was dead-lettered
         self.number = number  # the attempt's number, starting at 1
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
         self.is_cancelled = False  # the attempt was stopped; a function in a thread can poll this
+
+        # The worker's callbacks
         self._report_progress = tell
         self._on_outage = on_outage  # called when the attempt has to wait for the cluster
 
@@ -115,7 +119,7 @@ class Attempt(Change):
         self._run_cache: Any = None  # the worker's `RunCache`, which keeps waiting workflows in memory
 
         # What a workflow leaves for the worker to report
-        self._failure: Failure | None = None  # replaces the function's outcome; unrelated to `failure`
+        self._failure: Failure | None = None  # this attempt's outcome, if the workflow has failed or is suspended
         self._received_signals: int | None = None  # the number of signals that the workflow read before it returned
 
     @cached_property
@@ -130,13 +134,13 @@ class Attempt(Change):
         valid_unicode = shortened.encode(errors="replace").decode()  # protobuf refuses lone surrogates
         self._report_progress(valid_unicode)
 
-    async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
+    async def _call_client(self, call: Callable[[Client], Awaitable[T]]) -> T:
         """Retry the read until the cluster is reachable, so that an outage does not fail the attempt."""
         timer = asyncio.get_running_loop().call_later(OUTAGE_SECONDS, self._on_outage)
         try:
             while True:
                 try:
-                    return await super()._read(call)
+                    return await super()._call_client(call)
                 except ClientError as error:
                     if self.is_cancelled or not is_outage(error):
                         raise
@@ -153,24 +157,24 @@ def assigned_attempt(
     number: int,
     token: int,
     limits: Limits,
-    on_progress: Callable[[str], None],
+    report_progress: Callable[[str], None],
     on_outage: Callable[[], None],
-    check_stopping: Callable[[], bool],
+    is_stopping: Callable[[], bool],
     run_cache: Any,
     journal: TaskJournalResponse | None = None,
-    on_journal_append: Callable[[], object] = do_nothing,
+    on_append: Callable[[], object] = do_nothing,
     time_limit: TimeLimit | None = None,
 ) -> Attempt:
     """Return an attempt with all that a worker provides, which the public constructor does not take."""
-    attempt = Attempt(task.id, number, on_progress, token=token, app=app, on_outage=on_outage)
+    attempt = Attempt(task.id, number, report_progress, token=token, app=app, on_outage=on_outage)
     attempt.name = name
     attempt.failure = FailedTask.of(task)
     attempt._task = task
     attempt._limits = limits
-    attempt._is_stopping = check_stopping
+    attempt._is_stopping = is_stopping
     attempt._run_cache = run_cache
     attempt._journal = journal
-    attempt._on_append = on_journal_append
+    attempt._on_append = on_append
     attempt._time_limit = time_limit
     return attempt
 

@@ -44,7 +44,7 @@ def may_write(nested: AnyTxn, key: bytes) -> bool:
     return False
 
 
-def check_outside(delete: DeleteRangeRequest, write: ops.AnyRequest) -> None:
+def refuse_write_in_range(delete: DeleteRangeRequest, write: ops.AnyRequest) -> None:
     """Refuse a put or an increment inside a deleted range."""
     if not isinstance(write, AnyPut | IncrementRequest):
         return

@@ -3,7 +3,8 @@
 After `put("a", "1")` or `delete("a")`, the value is known without a request. After `increment("a")` alone, the caller
 reads the stored value and passes it to `incremented`.
 
-`operations` are all of the transaction's operations in order, and `writes` has the last write of each single key.
+`operations` are all of the transaction's operations in order, and `writes` has the write of each single key.
+A key has at most one such write, because `Change` merges them: increments by 1 and by 2 become one increment by 3.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,9 +31,10 @@ def written_value(operations: Sequence[ops.AnyRequest], writes: Mapping[bytes, W
             case IncrementRequest() if operation.key == key:
                 is_incremented_later = True
             case PutRequest() | KeysPutRequest() if operation.key == key and not operation.ignore_value:
-                return Written(operation.value)
+                return Written(operation.value)  # no increment follows, since `Change` refuses one after a put
             case DeleteRangeRequest() if uses_key(operation, key):
-                value = incremented(writes, key, None) if is_incremented_later else None
+                # An increment can follow the deletion of an open-ended range, and then counts from 0.
+                value = incremented(writes, key, stored=None) if is_incremented_later else None
                 return Written(value)
             case TxnRequest() | KeysTxnRequest() if may_write(operation, key):
                 raise InvalidOption(f"cannot read {key!r:.200}, because a nested transaction may write it")

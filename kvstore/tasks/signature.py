@@ -2,6 +2,10 @@
 
 A task's payload is JSON: `resize("cat.png", width=80)` becomes `[["cat.png"],{"width":80}]`. A type is *plain* if its
 values are JSON data already. Other values, such as dataclasses, are converted according to the function's annotations.
+
+A decorator may supply arguments of its own, as when it turns `greet(db, user)` into `wrapper(user)`. A call must fit
+the outer function's signature (`wrapper_signature`). Arguments get their names from `naming_signature`, which is the
+inner function's unless the wrapper lists fewer parameters. With `wrapper(*args)`, their positions may shift unnoticed.
 """
 
 import json
@@ -51,6 +55,7 @@ class Signature:
         if shape != self._checked_shape:
             self._check_call(args, kwargs)
             self._checked_shape = shape
+
         if self._are_arguments_plain:
             return dump_arguments(self._name, args, kwargs)
 
@@ -75,7 +80,7 @@ class Signature:
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments in a payload, as their declared types. Warns of text in place of a number."""
         args, kwargs = _load_arguments(self._name, payload)
-        for name, position in self._numeric_parameters:
+        for name, position in self._numeric_parameters:  # a keyword-only parameter has no position
             value = args[position] if position is not None and position < len(args) else kwargs.get(name)
             if type(value) is str:
                 log_once(log, "an argument arrives as text, not as its declared type", name=self._name, argument=name)
@@ -143,23 +148,26 @@ def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
 
 def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
     """Parse a payload into its positional and keyword arguments, or raise `InvalidPayload`."""
-    reason = ""
     try:
         call = json.loads(payload or b"[[], {}]")
     except (ValueError, RecursionError) as error:  # deeply nested JSON raises RecursionError
-        call = None
-        reason = f" ({error})"
+        raise _invalid_payload(name, payload, detail=f" ({error})") from None
 
     match call:
         # A third element holds the ids of a group's tasks (client/tasks/group_ids.py).
         case [args, dict() as kwargs] | [args, dict() as kwargs, dict()]:
             if isinstance(args, list):
                 return args, kwargs
-            if args in ({}, ""):  # unambiguous, and some encoders, such as Lua's, write an empty list as {}
+            # Some encoders, such as Lua's, write an empty list as {}. An empty text cannot mean anything else either.
+            if args in ({}, ""):
                 return [], kwargs
-    raise InvalidPayload(
+    raise _invalid_payload(name, payload)
+
+
+def _invalid_payload(name: str, payload: bytes, detail: str = "") -> InvalidPayload:
+    return InvalidPayload(
         f"the payload of the task {name} must be JSON of the form [[positional arguments], {{keyword arguments}}], "
-        f"not {payload[:200]!r}{reason}"
+        f"not {payload[:200]!r}{detail}"
     )
 
 

@@ -17,6 +17,7 @@ from kombu.utils.functional import retry_over_time
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, Overloaded, Unavailable
 from kvstore.client.logs import Logger
+from kvstore.client.types import KeyValue
 from kvstore.contrib.celery import clients, results, urls
 from kvstore.contrib.celery.chords import Chord, Header
 from kvstore.contrib.celery.options import Options
@@ -62,21 +63,21 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _call(self, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
         """Run an idempotent call of the client, and repeat it during an outage as the retry policy says."""
 
-        def pause(error: ClientError, intervals: Iterator[float], _retries: int) -> float:
+        def delay_or_raise(error: ClientError, intervals: Iterator[float], _retries: int) -> float:
             if not clients.is_outage(error):
                 raise error
             log.warning("result backend is unreachable; retrying", reason=error.message)
             return next(intervals)
 
         run = partial(clients.run, self.url, call, waits_for_room=True)
-        result: R = retry_over_time(run, (Unavailable, Overloaded), errback=pause, **self._retry_policy)
+        result: R = retry_over_time(run, (Unavailable, Overloaded), errback=delay_or_raise, **self._retry_policy)
         return result
 
-    def _ttl(self, setting: object = None) -> float | None:
-        """Return a setting in seconds, or None if nothing expires. The default is `result_expires`."""
-        seconds = self.expires if setting is None else self.prepare_expires(setting)
+    def _ttl(self, override: object = None) -> float | None:
+        """Return `result_expires` in seconds, unless a more specific setting overrides it."""
+        seconds = self.expires if override is None else self.prepare_expires(override)
         ttl = float(seconds or 0)
-        return ttl or None
+        return ttl or None  # Celery writes "never expires" as 0 or None, and the client as None
 
     # Keys
 
@@ -103,11 +104,15 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         key = self.get_key_for_task(task_id)
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": self._strip_prefix(key)}
         ttl = self._ttl(self.app.conf.result_failure_expires if state == states.FAILURE else None)
-        replace = partial(results.replace, key=key, value=self.encode(meta), ttl=ttl)
-        current = self._call(partial(replace, revision=0))  # writes only if the key does not exist
-        # `current` is the stored state that has prevented the write. Replace it, unless it is a success.
-        while current is not None and self.decode(current.value)["status"] != states.SUCCESS:
-            current = self._call(partial(replace, revision=current.mod_revision))
+        value = self.encode(meta)
+
+        def try_write(expected_revision: int) -> KeyValue | None:
+            """Write and return None, or return the conflicting record if the key was written after this revision."""
+            return self._call(partial(results.replace, key=key, value=value, ttl=ttl, revision=expected_revision))
+
+        conflict = try_write(expected_revision=0)  # a missing key has revision 0
+        while conflict is not None and self.decode(conflict.value)["status"] != states.SUCCESS:
+            conflict = try_write(conflict.mod_revision)
         return result
 
     # Waiting
@@ -118,11 +123,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the id and the record of each member of a group. For a nested group, Celery expects its members."""
         pending = {}
         for member in result.results:
             if isinstance(member, ResultSet):
                 yield member.id, list(member.results)
-            elif member._cache:
+            elif member._cache:  # Celery has kept the record of this finished task
                 yield member.id, member._cache
             else:
                 pending[member.id] = member
@@ -141,6 +147,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         """Yield the id and the record of each task when it has finished."""
         self._ensure_not_eager()
         pending = {self.get_key_for_task(id_): id_ for id_ in task_ids}
+        # `updates` shares `pending` with this loop, and ends when the loop has removed the last key.
         with closing(results.updates(self.url, pending, timeout, interval, on_interval)) as changes:
             for key, value in changes:
                 meta = self.decode_result(value)
@@ -153,9 +160,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _chord(self, group_id: str) -> Chord:
         setting = self.app.conf.result_chord_expires
-        ttl = self._ttl(setting)
-        if setting is None:
-            ttl = max(ttl or 0, CHORD_SECONDS)
+        if setting is not None:
+            ttl = self._ttl(setting)
+        elif result_ttl := self._ttl():
+            ttl = max(result_ttl, CHORD_SECONDS)
+        else:  # results never expire, but an abandoned chord does
+            ttl = CHORD_SECONDS
         return Chord(f"{self._prefix}chords/{quote(str(group_id), safe='')}/", ttl)
 
     def apply_chord(self, header_result_args: Sequence[Any], body: Any, **_: Any) -> None:

@@ -45,17 +45,21 @@ class Child:
     def __init__(self, setup: Setup) -> None:
         self.attempts = 0
         self.memory = 0  # the child's resident bytes after its last attempt
-        self.is_ready = False  # the child has responded to the last request, and can take another
+        self.is_ready = False  # the child has finished an attempt without an interrupt, and has been idle since
         self._is_interrupted = False
         self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
         # The setup message is sent with the first request, since a constructor cannot await.
         self._unsent = encode(setup)
-        arguments = [str(os.getpid()), str(child_socket.fileno()), *map(str, sys.path)]
         self._output = ChildOutput()
+        self._guard = self._start_guard(child_socket)
+
+    def _start_guard(self, child_socket: socket.socket) -> "subprocess.Popen[bytes]":
+        arguments = [str(os.getpid()), str(child_socket.fileno()), *map(str, sys.path)]
+        # This closes only the worker's copies of the child's ends. Threads keep reading the output until it ends.
         with child_socket, closing(self._output):
             self._output.open()
-            self._guard = subprocess.Popen(
+            return subprocess.Popen(
                 [sys.executable, "-P", guard.__file__, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=self._output.stdout,
@@ -74,60 +78,67 @@ class Child:
         except TimeoutError:
             return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s", kind="crashed")
         except (EOFError, ConnectionError):
-            return await self._died()
+            return await self._crash_failure()
 
     async def run(self, call: Call, on_outage: Callable[[], None], stopping: asyncio.Event | None = None) -> Outcome:
         """Run an attempt of the function that the child has loaded.
 
         stopping: notify the child when this is set, so that it suspends its workflow run for another worker.
         """
-        attempt = call.attempt
-        task = attempt._task.SerializeToString()
-        trace_context = {} if tracing.tracer() is None else tracing.carrier()
+        request = _run_request(call)
         notifying = None
         try:
-            await self._send(Run(task, attempt.number, attempt.token, call.results, attempt._limits, trace_context))
+            await self._send(request)
             if stopping is not None:
                 notifying = asyncio.create_task(self._notify_of_stop(stopping))
-            while True:
-                message = await self._receive()
-                if isinstance(message, Finished):
-                    break
-                if isinstance(message, Outage):
-                    on_outage()
-                else:
-                    attempt.progress(message)
+            finished = await self._receive_until_finished(call, on_outage)
         except (EOFError, ConnectionError):
-            return await self._died()
+            return await self._crash_failure()
         finally:
             if notifying is not None:
                 notifying.cancel()
 
         self.attempts += 1
-        self.memory = message.memory
+        self.memory = finished.memory
         self.is_ready = not self._is_interrupted
-        return unpack_outcome(message.outcome)
+        return unpack_outcome(finished.outcome)
+
+    async def _receive_until_finished(self, call: Call, on_outage: Callable[[], None]) -> Finished:
+        while True:
+            message = await self._receive()
+            if isinstance(message, Finished):
+                return message
+            if isinstance(message, Outage):  # the task has to wait for the cluster
+                on_outage()
+            else:  # any other message is a progress text
+                call.attempt.progress(message)
 
     async def _notify_of_stop(self, stopping: asyncio.Event) -> None:
         await stopping.wait()
         with suppress(OSError):
             await self._send(Stopping())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop the child, and wait until it and all its descendants have exited.
 
         A busy child is killed at once. An idle child first gets EXIT_SECONDS to exit by itself.
         """
         try:
             if self.is_ready:
-                with suppress(OSError):  # includes TimeoutError
-                    self._socket.shutdown(socket.SHUT_WR)
-                    async with asyncio.timeout(EXIT_SECONDS):
-                        await self._exit_code()
+                await self._let_exit()
         finally:
             self.kill()
             self._socket.close()
-        await self._exit_code()
+        await self._wait_for_exit()
+        await self._drain_output()
+
+    async def _let_exit(self) -> None:
+        with suppress(OSError):  # includes TimeoutError
+            self._socket.shutdown(socket.SHUT_WR)  # the child exits at the end of its input
+            async with asyncio.timeout(EXIT_SECONDS):
+                await self._wait_for_exit()
+
+    async def _drain_output(self) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(EXIT_SECONDS):
                 while not self._output.is_drained:  # noqa: ASYNC110 (asyncio cannot wait for a thread)
@@ -142,13 +153,13 @@ class Child:
     def kill(self) -> None:
         self._guard.send_signal(guard.KILL_SIGNAL)
 
-    async def _exit_code(self) -> int:
+    async def _wait_for_exit(self) -> int:
         while (code := self._guard.poll()) is None:  # noqa: ASYNC110 (asyncio cannot wait for a Popen)
             await asyncio.sleep(POLL_SECONDS)
         return code
 
-    async def _died(self) -> Failure:
-        code = await self._exit_code()
+    async def _crash_failure(self) -> Failure:
+        code = await self._wait_for_exit()
         # A negative code means that a signal has killed the guard itself. If a signal has killed the child, the guard
         # exits with SIGNALLED plus the signal's number.
         signal_number = -code if code < 0 else code - guard.SIGNALLED
@@ -177,3 +188,10 @@ class Child:
                 raise EOFError
             data += part
         return data
+
+
+def _run_request(call: Call) -> Run:
+    attempt = call.attempt
+    task = attempt._task.SerializeToString()
+    trace_context = {} if tracing.tracer() is None else tracing.carrier()
+    return Run(task, attempt.number, attempt.token, call.results, attempt._limits, trace_context)

@@ -110,9 +110,9 @@ class _Server:
             number=run.number,
             token=run.token,
             limits=run.limits,
-            on_progress=self._send,
+            report_progress=self._send,
             on_outage=lambda: self._send(Outage()),
-            check_stopping=self._has_message,  # during a run, the worker sends nothing but `Stopping`
+            is_stopping=self._has_message,  # during a run, the worker sends nothing but `Stopping`
             run_cache=self._run_cache,
             time_limit=time_limit,
         )

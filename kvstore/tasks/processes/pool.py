@@ -85,7 +85,7 @@ class Children:
     def _end(self, child: Child) -> None:
         if not child.is_ready:
             child.kill()  # kill it before the failure is reported, so that the next attempt cannot overlap this one
-        ending = asyncio.create_task(child.end())
+        ending = asyncio.create_task(child.stop())
         self._ending.add(ending)
         ending.add_done_callback(self._ending.discard)
 

@@ -1,7 +1,10 @@
 """Takes one job through its three phases: run the function, report the outcome, and call the outcome hooks.
 
 The cluster enforces a task's `run_timeout` until it has the report. A job must not time out merely because it waits for
-the cluster, so in that case the worker asks the cluster to *waive* the timeout.
+the cluster, so in that case the worker asks the cluster to *waive* the timeout. That happens if the function meets an
+outage, or if the report is slow.
+
+A job that this worker cannot run is *released*: its task is assigned again later, without using up a retry.
 """
 
 import asyncio
@@ -18,7 +21,7 @@ from kvstore.tasks.hooks import Hook
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.observers import notify
 from kvstore.tasks.worker.reporter import Reporter
-from kvstore.tasks.worker.reruns import put_back
+from kvstore.tasks.worker.reruns import released_outcome
 from kvstore.tasks.worker.runner import Runner
 
 if TYPE_CHECKING:
@@ -51,7 +54,7 @@ class Executor:
     async def handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         """Run a job, report its outcome, and notify the outcome hooks."""
         slow_report_timer = None
-        if job.task.run_timeout_ms:
+        if job.task.run_timeout_ms:  # the job itself calls `waive_timeout` if its function meets an outage
             job.waive_timeout = partial(_waive_timeout, asyncio.get_running_loop(), stream, job.assignment.token)
         try:
             # A job that was stopped before its handler began does not run at all.
@@ -59,18 +62,20 @@ class Executor:
             if job.linger is not None:
                 await job.linger.finished()  # waits briefly for other jobs, to report them in one request
 
-            has_deadline = job.deadline < math.inf  # it has started, and has a `run_timeout`
-            if has_deadline:
-                job.is_reporting = True
+            can_time_out = job.deadline < math.inf  # it has a `run_timeout`, and its function was called
+            if can_time_out:
+                job.is_reporting = True  # makes the regular heartbeats repeat the waiver
                 slow_report_timer = asyncio.get_running_loop().call_later(SLOW_REPORT_SECONDS, job.waive_timeout)
             await self._reporter.report(session, job, outcome)
         finally:
             if slow_report_timer is not None:
                 slow_report_timer.cancel()
+
             del self._jobs[job.assignment.token]
             if self._outcome_hooks or job.span is not None:
                 notify(self._outcome_hooks, job)
-            # The call refers back to the job, and that cycle would keep the payload until a garbage collection.
+
+            # `job.call` holds the function's arguments, and refers back to the job. Breaking that cycle frees them now.
             job.call = None
 
     async def _run(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
@@ -79,7 +84,7 @@ class Executor:
         functions = self._app.functions
         if name not in functions:
             known = ", ".join(sorted(functions))
-            return put_back(job, f"this worker has no task named {name!r}; registered tasks: {known}")
+            return released_outcome(job, f"this worker has no task named {name!r}; registered tasks: {known}")
 
         task = asyncio.current_task()
         assert task is not None
@@ -93,7 +98,7 @@ class Executor:
                 raise
             return job.stop_outcome
         except Exception as error:  # for example, the system cannot start another thread or process
-            return put_back(job, f"the worker could not run the attempt: {error!r}")
+            return released_outcome(job, f"the worker could not run the attempt: {error!r}")
         finally:
             job.asyncio_task = None
             task.uncancel()  # `Job.stop` may have cancelled this task, which must still send the report
@@ -102,4 +107,5 @@ class Executor:
 def _waive_timeout(loop: asyncio.AbstractEventLoop, stream: WorkStream, token: int) -> None:
     """Send a heartbeat that asks the cluster not to enforce an attempt's `run_timeout`. Any thread may call this."""
     no_progress: dict[int, str] = {}
-    loop.call_soon_threadsafe(stream.beat, no_progress, [token])
+    waived_tokens = [token]
+    loop.call_soon_threadsafe(stream.beat, no_progress, waived_tokens)

@@ -1,7 +1,8 @@
 """Reports the outcome of an attempt to the cluster.
 
 A `Success` is sent with `tasks.complete`, which commits the task's writes. If the cluster does not commit them, the
-success becomes a `Failure`. A failure is sent with `tasks.fail`.
+success becomes a `Failure`. A failure is sent with `tasks.fail`. If it is *released*, the task runs again without
+using up a retry.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ from kvstore.common.transactions import TASKS_MAX
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
 from kvstore.tasks.worker.job import Job
-from kvstore.tasks.worker.reruns import ConflictHistory, put_back
+from kvstore.tasks.worker.reruns import ConflictHistory, released_outcome
 from kvstore.tasks.worker.task_log import TaskLog
 
 T = TypeVar("T")
@@ -49,28 +50,32 @@ class Reporter:
     def __init__(self, log: TaskLog) -> None:
         self._log = log
         self._conflicts = ConflictHistory()
-        self._ignores_delays = False  # True if the cluster has an older member, which ignores retry delays
+        self._cluster_ignores_delays = False  # True if the cluster has an older member, which ignores retry delays
 
     async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
         """Report an outcome, retrying through outages until the cluster has it or the attempt is reassigned."""
-        failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
+        if isinstance(outcome, Success):
+            failure = await self._complete(session, job, outcome)  # None if the cluster has committed it
+        else:
+            failure = outcome
+
         job.reported_failure = failure
         if failure is None:
             job.task_state = "done"
             self._log.completed(job)
         else:
-            await self._report_failure(session, job, failure)
+            await self._log_and_send_failure(session, job, failure)
 
-    async def _report_failure(self, session: Session, job: Job, failure: Failure) -> None:
-        if failure.is_throttled:
-            failure = put_back(job, failure.error)
-        if failure.is_conflict:
+    async def _log_and_send_failure(self, session: Session, job: Job, failure: Failure) -> None:
+        if failure.is_throttled:  # the task has met a rate limit or a lack of space, so it is released with a backoff
+            failure = released_outcome(job, failure.error)
+        if failure.is_conflict:  # the task has lost a race with another write
             self._log.conflicted(job)
-        elif not failure.is_stopped:  # a stopped attempt is logged below, when its state is known
+        elif not failure.is_stopped:  # a stop at the cluster's request is logged below, when the state is known
             self._log.failed(job, failure)
 
         try:
-            await self._fail(session, job, failure)
+            await self._send_failure(session, job, failure)
         except SessionExpired:  # the cluster takes back the attempts of an expired lease
             pass
         except PreconditionFailed:  # the cluster has ended the attempt itself, as it usually does at a timeout
@@ -100,19 +105,20 @@ class Reporter:
             response = await self._retry(session, job, call, transient=TRANSIENT_ERRORS)
         except ClientError as error:
             return _rejection(error, success)
-        except Exception as error:  # the task has put something into `current()` that cannot be encoded
+        except Exception as error:  # the function has collected a write or a task that cannot be encoded
             return replace(Failure.of(error), is_final=isinstance(error, TypeError | ValueError))
-        if not response.completed:
-            return self._conflicts.record(job, success.txn or TxnRequest())
-        self._conflicts.by_task_id.pop(id_, None)
+
+        if not response.completed:  # a condition of the transaction was false
+            return self._conflicts.record_as_failure(job, success.txn or TxnRequest())
+        self._conflicts.by_task_id.pop(id_, None)  # forget the task's earlier conflicts
         if response.unread_signals:
             self._log.left_signals(job, response.unread_signals)
         return None
 
-    async def _fail(self, session: Session, job: Job, failure: Failure) -> None:
+    async def _send_failure(self, session: Session, job: Job, failure: Failure) -> None:
         """Send a failure. If the cluster ignores the delay of a released task, wait here instead."""
         release_delay = failure.delay if failure.is_released else None
-        if release_delay and self._ignores_delays:
+        if release_delay and self._cluster_ignores_delays:
             await asyncio.sleep(min(release_delay, RETRY_SECONDS))
 
         call = partial(
@@ -122,15 +128,16 @@ class Reporter:
             failure.error,
             is_final=failure.is_final,
             is_released=failure.is_released,
-            is_leaving=failure.is_leaving,
+            is_leaving=failure.is_leaving,  # the worker is stopping
             delay=failure.delay,
             is_cancelled=failure.is_cancelled,
             suspension=failure.suspension,
             took_ms=int(1000 * job.run_seconds),
         )
         job.task_state = await self._retry(session, job, call, transient=(ClientError,))
-        if release_delay:
-            self._ignores_delays = job.task_state == "waiting"  # a cluster that honours the delay reports "delayed"
+
+        if release_delay:  # learn for the next release: a cluster that honours the delay reports "delayed"
+            self._cluster_ignores_delays = job.task_state == "waiting"
 
     async def _retry(
         self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]

@@ -18,7 +18,7 @@ DELAY_SECONDS_MAX: Final = 10.0
 REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are remembered
 
 
-def put_back(job: Job, reason: str) -> Failure:
+def released_outcome(job: Job, reason: str) -> Failure:
     """Return the outcome of an attempt that this worker cannot run, although another worker may be able to."""
     delay = _backoff(PUT_BACK_SECONDS, job.assignment.releases)
     return Failure(shorten(reason, ERROR_LENGTH_MAX), is_released=True, delay=delay)
@@ -40,7 +40,7 @@ class ConflictHistory:
     def __init__(self) -> None:
         self.by_task_id: dict[str, _Conflicts] = {}  # the task with the most recent conflict comes last
 
-    def record(self, job: Job, txn: AnyTxn) -> Failure:
+    def record_as_failure(self, job: Job, txn: AnyTxn) -> Failure:
         """Record that the transaction's conditions were false, and return the attempt's outcome."""
         conditions_hash = hash(frozenset(compare.SerializeToString() for compare in txn.compare))
         earlier = self.by_task_id.get(job.task.id, _Conflicts(total=0, last_conditions_hash=None))

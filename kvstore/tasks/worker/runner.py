@@ -16,7 +16,6 @@ from typing import Any, Final, final
 from kvstore.client.errors import ClientError
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
-from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.group_results import group_results
@@ -69,7 +68,12 @@ class Runner:
     async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
         """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
         task = job.task
-        journal = self._fresh_journal(job) if task.is_workflow else None
+        journal = None  # without a copy from its assignment, a workflow reads its journal from the cluster
+        if task.is_workflow:
+            self._discard_journal_if_waiting(job)
+            if job.assignment.HasField("journal"):
+                journal = job.assignment.journal
+
         async with self._slots:
             attempt = assigned_attempt(
                 self._app,
@@ -77,13 +81,13 @@ class Runner:
                 name=function.name,
                 number=job.assignment.number,
                 token=job.assignment.token,
-                limits=job.client._calls.limits,
-                on_progress=job.set_progress,
+                limits=job.client._calls.limits,  # the cluster's limits on a transaction, as the client knows them
+                report_progress=job.set_progress,
                 on_outage=job.note_outage,
-                check_stopping=self._stopping.is_set,
+                is_stopping=self._stopping.is_set,
                 run_cache=self._run_cache,
                 journal=journal,
-                on_journal_append=job.on_journal_append,
+                on_append=job.on_journal_append,
             )
             call = Call(self._app, function, attempt, task.payload, results=())
             job.call = call
@@ -95,8 +99,8 @@ class Runner:
                     return Failure.of(error)
 
             if self._children.runs(function):
-                return await self._take_child_and_start(job, call, stream)
-            return await self._start(job, call, stream)
+                return await self._take_child_and_execute(job, call, stream)
+            return await self._execute(job, call, stream)
 
     async def run_suspect(
         self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream
@@ -122,38 +126,38 @@ class Runner:
         await self._run_cache.close()
         await self._children.close()
 
-    def _fresh_journal(self, job: Job) -> TaskJournalResponse | None:
-        """Return the journal that came with a workflow's assignment, or None if the run must read it itself."""
-        assignment = job.assignment
-        must_wait = assignment.is_suspect or job.must_confirm_start or self._slots.locked()
-        if must_wait:  # if the run were cancelled while the job waits, this copy of the journal would not show it
-            assignment.ClearField("journal")
-        return assignment.journal if assignment.HasField("journal") else None
+    def _discard_journal_if_waiting(self, job: Job) -> None:
+        """Drop the assignment's copy of the journal if the job must wait, since it would miss a later cancellation."""
+        must_wait = job.assignment.is_suspect or job.must_confirm_start or self._slots.locked()
+        if must_wait:
+            job.assignment.ClearField("journal")
 
-    async def _take_child_and_start(self, job: Job, call: Call, stream: WorkStream) -> Outcome:
+    async def _take_child_and_execute(self, job: Job, call: Call, stream: WorkStream) -> Outcome:
         child = await self._children.take(call.function)
         if isinstance(child, Failure):  # no child process could load the function
             return child
         try:
-            return await self._start(job, call, stream, child)
+            return await self._execute(job, call, stream, child)
         finally:
             self._children.give_back(child)
 
-    async def _start(self, job: Job, call: Call, stream: WorkStream, child: Child | None = None) -> Outcome:
+    async def _execute(self, job: Job, call: Call, stream: WorkStream, child: Child | None = None) -> Outcome:
         """Have the cluster record the start if the task requires that, and call the function under its timeout."""
         if job.must_confirm_start and not await stream.start(job.assignment):
             return NOT_STARTED
 
         task = job.task
-        timer = None
         if self.is_tracing:
             start_span(job)
         self._log.started(job)
+
         job.started_at = time.monotonic()
+        timer = None
         if task.run_timeout_ms:  # the cluster enforces the timeout too, but may be unreachable
             job.deadline = job.started_at + task.run_timeout_ms / 1000
             timer = asyncio.get_running_loop().call_later(task.run_timeout_ms / 1000, job.time_out)
         if task.heartbeat_timeout_ms:
+            # The keeper must send heartbeats if the function blocks the loop. This call gives it no deadline to watch.
             self._keeper.announce(deadline=math.inf, needs_heartbeats=True)
 
         try:
@@ -174,24 +178,24 @@ class Runner:
 
         calling = asyncio.create_task(child.run(call, job.note_outage))
         try:
-            return await asyncio.shield(calling)
+            return await asyncio.shield(calling)  # a timeout cancels this wait, but the child may still respond
         except asyncio.CancelledError:
-            if not job.has_timed_out:
-                raise
-            child.interrupt()
-            failure = await _failure_within(calling, KILL_SECONDS)
-            if failure is None:
-                raise
-            # The child's traceback shows where the function was when it was interrupted.
-            return replace(job.timeout_failure(), traceback=failure.traceback)
+            if job.has_timed_out:
+                failure = await _interrupt_after_timeout(job, child, calling)
+                if failure is not None:
+                    return failure
+            raise  # the caller reports why the job was stopped
         finally:
             calling.cancel()
 
 
-async def _failure_within(calling: asyncio.Task[Outcome], seconds: float) -> Failure | None:
-    """Return the call's failure, or None if it succeeds or is still running after this time."""
-    await asyncio.wait([calling], timeout=seconds)
+async def _interrupt_after_timeout(job: Job, child: Child, calling: asyncio.Task[Outcome]) -> Failure | None:
+    """Return the timeout with a traceback of where the function was, or None if the child sends no failure in time."""
+    child.interrupt()
+    await asyncio.wait([calling], timeout=KILL_SECONDS)
     if not calling.done():
         return None
     outcome = calling.result()
-    return outcome if isinstance(outcome, Failure) else None
+    if not isinstance(outcome, Failure):
+        return None
+    return replace(job.timeout_failure(), traceback=outcome.traceback)
