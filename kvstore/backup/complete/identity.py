@@ -4,6 +4,14 @@ Suppose that /mnt/backups is not mounted after a reboot. Backups would silently 
 disk. To detect that, the real folder holds a *marker*: an empty file whose name is PREFIX and a time. Each member keeps
 a *note* in its data directory with the marker that it expects, and refuses a folder that lacks it.
 
+    the member's note        the folder has no marker               the folder has a marker
+    none (first use)         it gets one                            accepted
+    _ANY_MARKER              it gets one if it has backups (1)      accepted
+    _UNCONFIRMED_MARKER      it gets one if it has backups (1)      accepted
+    a dated marker           refused                                accepted unless it is older
+
+    (1) Otherwise it is refused.
+
 `kvctl backup init` gives a folder a newer marker, which members accept. An older marker is refused, since it may have
 been left under the mount point. An object store needs no marker, since a request to a vanished bucket fails.
 """
@@ -28,7 +36,8 @@ from kvstore.common.fsync import sync_directory
 
 log = structlog.get_logger(__name__)
 
-PREFIX: Final = IDENTITY
+PREFIX: Final = IDENTITY  # how the name of a marker begins
+# As strings, _NO_MARKER < _ANY_MARKER < _UNCONFIRMED_MARKER < every dated marker.
 _NO_MARKER: Final = ""
 # The oldest possible marker. A folder gets it if it is empty although the cluster may have used it. Backups then work,
 # but a problem is reported.
@@ -59,7 +68,7 @@ def newest(folder: Path) -> str:
 
 
 def has_notes(data_dir: Path) -> bool:
-    """Whether the member has noted any folder's marker, which earlier releases do not."""
+    """Whether the member has noted any folder's marker. Earlier releases wrote no notes."""
     return any(data_dir.glob(f"{_NOTE_PREFIX}*"))
 
 
@@ -82,7 +91,7 @@ class _Note:
         return self.marker == _NO_MARKER
 
     @property
-    def is_confirmed(self) -> bool:
+    def is_dated(self) -> bool:
         """Whether the member has seen a marker with a real time."""
         return self.marker > _UNCONFIRMED_MARKER
 
@@ -104,7 +113,7 @@ class Identity:
     def __init__(self, folder: Path, data_dir: Path, *, may_be_used: bool = False) -> None:
         """may_be_used: whether the cluster may have used the folder without this member having a note of it."""
         self.problem = ""  # what the last check has found, and what to do
-        self.is_unconfirmed = False
+        self.is_unconfirmed = False  # whether the last check has found _UNCONFIRMED_MARKER
         self._folder = folder
         self._may_have_been_used = may_be_used
         self._lock = threading.Lock()
@@ -120,7 +129,7 @@ class Identity:
         """Accept the folder and note its marker, or raise BucketError. A folder in its first use gets a marker."""
         with self._lock:
             note = self._read_note()
-            marker = self._find_marker(note) or self._create_first_marker(note)
+            marker = self._find_marker(note) or self._create_marker_if_allowed(note)
             refusal = self._reason_to_refuse(note, marker)
             self._set_status(marker, refusal)
             if refusal:
@@ -136,16 +145,20 @@ class Identity:
 
     def _find_marker(self, note: _Note) -> str:
         """Return the noted marker if the folder has it, or else its newest marker, or _NO_MARKER."""
-        if note.is_confirmed and (self._folder / note.marker).exists():
+        if note.is_dated and (self._folder / note.marker).exists():
             return note.marker
         return newest(self._folder)
 
-    def _create_first_marker(self, note: _Note) -> str:
+    def _create_marker_if_allowed(self, note: _Note) -> str:
         """Give the folder its first marker and return it. Return _NO_MARKER if the folder should have had one."""
-        if not note.is_confirmed and _has_backups(self._folder):  # an earlier release wrote no marker
+        is_from_earlier_release = not note.is_dated and _has_backups(self._folder)  # those wrote no markers
+        if is_from_earlier_release:
             return initialize(self._folder)
-        if not note.is_first_use:
-            return _NO_MARKER
+        if note.is_first_use:
+            return self._begin_new_folder()
+        return _NO_MARKER
+
+    def _begin_new_folder(self) -> str:
         marker = _UNCONFIRMED_MARKER if self._may_have_been_used else _marker_at(seconds_ago=0)
         initialize(self._folder, marker)
         log.info("began a new backup folder", folder=str(self._folder))

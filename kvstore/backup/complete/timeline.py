@@ -26,12 +26,16 @@ from kvstore.backup.complete.archive import Archive
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.drivers import Missing, Transient
 
-FOLDER: Final = "log"
+FOLDER: Final = "log"  # the destination's subfolder for all timelines
 BASES: Final = "base"
 PARTS: Final = "parts"
-ALIVE: Final = "alive"
+ALIVE: Final = "alive"  # the name of the heartbeat file
 IDENTITY: Final = ".kvstore-destination-"  # how the name of the file that identifies a folder begins (identity.py)
-KIND: Final = "log"
+
+# Each file's header states its kind, which the decoder checks.
+KIND: Final = "log"  # the kind of a part
+_HEARTBEAT_KIND: Final = "alive"
+
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
 # Special values of `Heartbeat.time`. A heartbeat may be missing because earlier releases write none.
@@ -65,8 +69,8 @@ class Base(NamedTuple):
 class Part(NamedTuple):
     """A file with the log entries `first` to `last`, as its name describes it."""
 
-    last: int
-    first: int
+    last: int  # the index of its last entry; this field is first, so that parts sort by it
+    first: int  # the index of its first entry
     data_bytes: int  # the size of the entries before compression
     time: int
     size: int = 0  # the size of the file
@@ -80,7 +84,7 @@ class PartHeader(NamedTuple):
     """The header of a part, which is a file of consecutive log entries.
 
     An entry's fingerprint is the text TERM/TIME. Two fingerprints for the same index show that two histories have
-    diverged, for example because the cluster was cloned.
+    diverged, for example because the cluster was cloned. The names of the fields are part of the file format.
     """
 
     timeline: str
@@ -192,14 +196,16 @@ class Timeline:
 
     def bases(self) -> list[Base]:
         """Return the base backups, the oldest first."""
-        return sorted(Base(*numbers) for numbers in self._list(_BASE, BASES))
+        files = self._numbers_of_files(_BASE, BASES)
+        return sorted(Base(last, revision, time, size) for last, revision, time, size in files)
 
     def parts(self, after: int = 0) -> list[Part]:
         """Return the parts that have entries after index `after`, ordered by their last entries."""
         # A name begins with its zero-padded last index, so the listing can skip the earlier parts.
-        return sorted(Part(*numbers) for numbers in self._list(_PART, PARTS, f"{after + 1:020}"))
+        files = self._numbers_of_files(_PART, PARTS, f"{after + 1:020}")
+        return sorted(Part(last, first, data_bytes, time, size) for last, first, data_bytes, time, size in files)
 
-    def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
+    def _numbers_of_files(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
         """Return one list per matching file: the numbers in the file's name, then the file's size."""
         files = []
         for name, size in self.bucket.list(folder, after):
@@ -209,17 +215,19 @@ class Timeline:
         return files
 
     @contextmanager
-    def open_base(self, base: Base, keys: Sequence[bytes] = ()) -> Iterator[Archive]:
+    def open_base(self, base: Base, encryption_keys: Sequence[bytes] = ()) -> Iterator[Archive]:
         with self.bucket.open(base.name) as file:
-            archive = Archive(file, self.bucket.url(base.name), keys)
+            archive = Archive(file, self.bucket.url(base.name), encryption_keys)
             if (archive.header.index, archive.header.revision) != (base.last, base.revision):
                 raise archive.decoder.corrupt(f"it holds the state after entry {archive.header.index}")
             yield archive
 
     @contextmanager
-    def open_part(self, part: Part, keys: Sequence[bytes] = ()) -> Iterator[tuple[PartHeader, codec.Decoder]]:
+    def open_part(
+        self, part: Part, encryption_keys: Sequence[bytes] = ()
+    ) -> Iterator[tuple[PartHeader, codec.Decoder]]:
         with self.bucket.open(part.name) as file:
-            decoder = codec.Decoder(file, self.bucket.url(part.name), KIND, keys)
+            decoder = codec.Decoder(file, self.bucket.url(part.name), KIND, encryption_keys)
             fields = decoder.header
             if fields.get("name") != part.name:
                 raise decoder.corrupt(f"it was written as {fields.get('name')}")
@@ -235,7 +243,7 @@ class Timeline:
     def heartbeat(self) -> Heartbeat:
         try:
             with self.bucket.open(ALIVE) as file:
-                fields = codec.Decoder(file, self.bucket.url(ALIVE), kind=ALIVE).header
+                fields = codec.Decoder(file, self.bucket.url(ALIVE), kind=_HEARTBEAT_KIND).header
             return Heartbeat(int(fields["time"]), int(fields["entry"]))
         except Transient:
             raise
@@ -245,10 +253,10 @@ class Timeline:
             return Heartbeat(time=UNREADABLE_HEARTBEAT)
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
-        self.bucket.put(ALIVE, b"".join(codec.encode(ALIVE, heartbeat._asdict(), pieces=[])))
+        self.bucket.put(ALIVE, b"".join(codec.encode(_HEARTBEAT_KIND, heartbeat._asdict(), pieces=[])))
 
     def write_part(self, part: Part, header: PartHeader, body: bytes, key: bytes | None) -> Part:
-        """Store a part, and return it with the size of its file."""
+        """Store a part, encrypted with `key` if there is one, and return it with the size of its file."""
         data = b"".join(codec.encode(KIND, {**header._asdict(), "name": part.name}, [body], key))
         self.bucket.put(part.name, data)
         return part._replace(size=len(data))

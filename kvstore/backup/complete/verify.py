@@ -2,7 +2,7 @@
 
 A destination has standalone backup files and *timelines*. A timeline is the shipped log of one cluster: complete *base*
 backups, log *parts* with the entries after them, and a heartbeat (`alive`) with the cluster's newest entry. The field
-`last` of a base or a part is the index of its last entry.
+`last` of a base or a part is the index of its last entry. A *span* is a period in which any moment can be restored.
 
 Call `Verifier.backup_file` for each file and `Verifier.timeline` for each timeline, and then `Verifier.publish`.
 """
@@ -36,12 +36,14 @@ class Verifier:
         """is_deep: whether to unpack each backup and read its rows. on_progress gets the size of each file."""
         self._checker = FileChecker(keys, is_deep=is_deep, on_progress=on_progress)
         self.findings = self._checker.findings
-        # The files of timelines whose newest state cannot be restored. They stay even if corrupt, as the only copy.
+        # If a timeline's newest state cannot be restored, its files are *protected*: even corrupt ones are not deleted,
+        # since they may be the only copy of that state.
         self._protected_paths: set[str] = set()
 
     def backup_file(self, bucket: Bucket, listed: Listed) -> None:
         """Verify a standalone backup file."""
-        if listed.header is None and not listed.problem:
+        is_etcd_snapshot = listed.header is None and not listed.problem  # readable, but without our header
+        if is_etcd_snapshot:
             url = bucket.url(listed.name)
             self.findings.warn_once(f"{url} is a snapshot in etcd's format, which `kvctl snapshot status` checks")
         else:
@@ -49,21 +51,21 @@ class Verifier:
             self._checker.check(read, listed.name, listed.size)
 
     def timeline(self, catalog: Catalog, summary: Summary, wait_seconds: int = SHIPPING_SECONDS) -> list[Span]:
-        """Verify the files of a timeline, and return the periods that the intact files can restore."""
+        """Verify the files of a timeline, and return the spans that the intact files can restore."""
         bases = list(self._verify_bases(summary))
         parts = list(self._verify_parts(summary))
-        periods = spans(bases, parts)
+        intact_spans = spans(bases, parts)
         location = summary.timeline.bucket.location
-        for before, after in pairwise(periods):
+        for before, after in pairwise(intact_spans):
             self.findings.warn_once(
                 f"{location} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}"
             )
 
         # The cluster of a superseded timeline has been replaced, so there are no further entries to wait for.
         is_superseded = any(other.supersedes(summary) for other in catalog.timelines)
-        problem = _problem_at_end(summary, periods, 0 if is_superseded else wait_seconds)
+        problem = _problem_at_end(summary, intact_spans, 0 if is_superseded else wait_seconds)
         if not problem:
-            return periods
+            return intact_spans
         if is_superseded:
             # This is only a warning, because no member could repair a superseded timeline, and restoring the newest
             # state does not need that timeline.
@@ -71,25 +73,29 @@ class Verifier:
         else:
             self.findings.problems.append(problem)
             self._protected_paths.update(_paths_of(summary))
-        return periods
+        return intact_spans
 
     def publish(self, catalog: Catalog, *, deletes: bool) -> None:
         """Mark the corrupt files in the destination, where members find them, and remove the marks that are outdated.
 
-        deletes: whether to delete the corrupt files instead, except while a cluster's newest state depends on them.
+        deletes: whether to delete the corrupt files instead, unless they are protected.
         """
         root = Bucket(catalog.location)
         only_timeline = catalog.named  # set if the user has asked for one timeline only
         timelines = _markable_timelines(catalog.timelines, only_timeline)
-        paths = [] if only_timeline else [file.name for file in job_files(root)]
+        paths: list[str] = []
+        if only_timeline:
+            folder = f"{FOLDER}/{only_timeline}"
+        else:
+            folder = ""  # the whole destination
+            paths += [file.name for file in job_files(root)]
         for summary in timelines:
             paths += _paths_of(summary)
 
         if deletes:
             deleted = self._delete_corrupt(root, paths)
             paths = [path for path in paths if path not in deleted]
-        if timelines:
-            folder = f"{FOLDER}/{only_timeline}" if only_timeline else ""
+        if timelines:  # marks lie in the folder of the shipped log, so a destination without one gets none
             update_marks(root, folder, paths, self._checker)
 
     def _delete_corrupt(self, root: Bucket, paths: list[str]) -> set[str]:
@@ -142,13 +148,13 @@ def _continues(header: PartHeader, predecessor: PartHeader | None) -> bool:
     return header.previous == predecessor.last
 
 
-def _problem_at_end(summary: Summary, periods: list[Span], wait_seconds: int) -> str:
+def _problem_at_end(summary: Summary, intact_spans: list[Span], wait_seconds: int) -> str:
     """Return why the timeline's newest state cannot be restored, or "" if it can."""
     location = summary.timeline.bucket.location
-    if not periods:
+    if not intact_spans:
         return f"{location} has no intact base backup, so nothing can be restored from it"
 
-    end = periods[-1].end
+    end = intact_spans[-1].end
     if end.last < summary.newest.last:
         return f"{location} cannot restore entry {end.last + 1}, nor the writes after {shown_ns(end.time)}"
     if not _wait_for_heartbeat_entry(summary, wait_seconds):
@@ -161,12 +167,13 @@ def _problem_at_end(summary: Summary, periods: list[Span], wait_seconds: int) ->
 
 def _wait_for_heartbeat_entry(summary: Summary, seconds: int) -> bool:
     """Whether the log has the entry that the heartbeat names, or gets it within `seconds`."""
-    if summary.newest.last >= summary.alive.entry:
+    heartbeat = summary.alive
+    if summary.newest.last >= heartbeat.entry:
         return True
     for _ in range(seconds):
         time.sleep(1)
-        periods = spans(summary.timeline.bases(), summary.timeline.parts())
-        if periods and periods[-1].end.last >= summary.alive.entry:
+        listed_spans = spans(summary.timeline.bases(), summary.timeline.parts())
+        if listed_spans and listed_spans[-1].end.last >= heartbeat.entry:
             return True
     return False
 

@@ -5,6 +5,9 @@ The store retains events before its compact revision, which etcd does not. So ea
     `key_rows`              the events that etcd would still have: the uncompacted ones, and the *survivors*
     `topic_message_rows`    the other events that a topic or a subscription still needs
     nowhere                 the rest
+
+A survivor is a compacted event that etcd's compaction keeps, above all the put that holds a key's value at the compact
+revision. A `Budget` is a time slice: once it is spent, the work pauses so that the event loop can run.
 """
 
 from collections.abc import AsyncGenerator, Iterable
@@ -41,10 +44,11 @@ class SnapshotEvents:
         self._topic_messages = topic_messages
 
     @staticmethod
-    async def select(view: ReadView, budget: Budget) -> "SnapshotEvents":
+    async def select(view: ReadView, time_budget: Budget) -> "SnapshotEvents":
+        """Scan the store for the compacted events that the file must keep."""
         survivors = Survivors(view)
-        await survivors.find(budget)
-        topic_messages = Messages(view, budget)
+        await survivors.find(time_budget)  # each `find` stores its result in its object
+        topic_messages = Messages(view, time_budget)
         await topic_messages.find()
         return SnapshotEvents(view, survivors, topic_messages)
 
@@ -56,12 +60,12 @@ class SnapshotEvents:
     def topic_message_rows(self) -> RowChunks:
         return self._rows(self._topic_messages.intervals(), self._is_only_topic_message)
 
-    async def has_topic_messages(self, budget: Budget) -> bool:
+    async def has_topic_messages(self, time_budget: Budget) -> bool:
         async with aclosing(self.topic_message_rows()) as chunks:
             async for chunk in chunks:
                 if chunk:
                     return True
-                await budget.pause_if_spent()
+                await time_budget.pause_if_spent()
         return False
 
     def _is_only_topic_message(self, key: bytes, revision: int, sub: int, is_deletion: bool) -> bool:

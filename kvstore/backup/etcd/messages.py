@@ -5,6 +5,11 @@ subscription has yet to process. etcd's bucket `key` must not hold them, so they
 
 If one change of a key is kept, all later changes are kept too. Keeping a put without its later deletion would bring the
 deleted key back.
+
+Compaction only hides events from etcd's API. They stay in the store until the retention policy *prunes* them.
+
+A `Need` is a range of keys whose changes must be kept from some revision on. `find` collects all needs, and looks up
+their revisions in `versions`, the index from each key to its changes.
 """
 
 from collections.abc import AsyncGenerator, Iterable
@@ -27,7 +32,7 @@ from kvstore.state.tasks.reads import UNSUCCESSFUL
 from kvstore.state.tasks.tables.consumer_groups import message_offset
 from kvstore.state.topics.offsets import offset_of
 
-_CHUNK: Final = 256
+_CHUNK: Final = 256  # rows that are read at once
 _QUEUES: Final = b"q"  # among the store's task rows, those with this prefix describe queues
 
 
@@ -49,7 +54,7 @@ class Messages:
         await self._collect_needs()
 
         for need in self._needed.disjoint_needs():
-            async for row, _ in self._rows(*schema.version_rows(need.low, need.high)):  # the index of changes by key
+            async for row, _ in self._rows(*schema.version_rows(need.low, need.high)):
                 _, revision, _ = schema.split_version(row)
                 if need.first_revision <= revision < self._first_uncompacted:
                     self._revisions.add(revision)
@@ -81,14 +86,19 @@ class Messages:
         async for _, value in self._task_rows(_QUEUES):
             queue = LedgerQueue.FromString(value)
             if queue.HasField("source"):  # the queue belongs to a subscription
-                subscriptions_with_range.add(queue.source.name.encode())
-                low, high = range_bounds(queue.source.key, queue.source.range_end)
-                yield Need(low, high, self._first_unread(queue.source))
+                subscription = queue.source
+                subscriptions_with_range.add(subscription.name.encode())
+                low, high = range_bounds(subscription.key, subscription.range_end)
+                yield Need(low, high, self._first_unread(subscription))
 
-        # Older clients do not store the key range of an ordered subscription, so assume that it reads all keys.
+        async for need in self._unread_by_older_clients(subscriptions_with_range):
+            yield need
+
+    async def _unread_by_older_clients(self, subscriptions_with_range: set[bytes]) -> AsyncGenerator[Need, None]:
+        """Older clients do not store the key range of an ordered subscription, so assume that it reads all keys."""
+        revoked_leases = self._view.ended
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
-            is_lease_revoked = hides(self._view.ended, value)
-            if is_lease_revoked:  # the key is deleted, though its row is still there
+            if hides(revoked_leases, value):  # the key is deleted, though its row is still there
                 continue
             kv = KeyValue.FromString(value)
             name = kv.key.removeprefix(SUBSCRIPTION_KEYS)
@@ -99,8 +109,9 @@ class Messages:
 
     async def _unfinished_messages(self) -> AsyncGenerator[Need, None]:
         """Yield the waiting and dead-lettered messages, which their subscription's offset has already passed."""
-        for kind in (DELIVERIES, UNSUCCESSFUL):
+        for kind in (DELIVERIES, UNSUCCESSFUL):  # the rows of waiting and of dead-lettered tasks
             async for row, _ in self._task_rows(kind):
+                # The row key contains the task's id, and the id of a message contains its offset.
                 offset = message_offset(row.decode(errors="replace"))
                 if not offset:  # an ordinary task, and not a message
                     continue

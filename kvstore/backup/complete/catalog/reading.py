@@ -4,6 +4,9 @@
     DESTINATION/log/TIMELINE/base/     the complete *base* backups of one cluster
     DESTINATION/log/TIMELINE/parts/    the log *parts*, which hold the entries after them
 
+A *timeline* is one unbroken history of one cluster. Its *heartbeat* file says when the cluster last ran, and which
+entry it had reached.
+
 Unreadable headers are skipped. Other failures raise BackupError.
 """
 
@@ -41,10 +44,12 @@ def read_catalog(location: str) -> Catalog:
     root = Bucket(location)
     parent, _, name = root.location.rpartition("/")
     _, _, parent_name = parent.rpartition("/")
-    if is_name(name) and parent_name == FOLDER:  # DESTINATION/log/TIMELINE
+    is_timeline_folder = is_name(name) and parent_name == FOLDER  # DESTINATION/log/TIMELINE
+    if is_timeline_folder:
         with suppress(Forbidden):  # the credentials may allow listing only this timeline's folder
             destination, _ = split_location(parent)
-            return replace(_read_destination(destination), named=name)
+            catalog = _read_destination(destination)
+            return replace(catalog, named=name)  # `named` is the timeline that the user has asked for
     return _read_destination(root)
 
 
@@ -53,17 +58,30 @@ def is_encrypted(root: Bucket, timeline: str) -> bool:
 
     If the timeline has no base backup yet, as after a restore, the newest timeline that has one is checked instead.
     """
-    files_to_check = [(root, name) for name, _ in job_files(root)[-1:]]
-    # Try the given timeline first, then the others from newest to oldest, and last the destination's own folder.
-    names = sorted(timeline_names(root), key=lambda name: (name == timeline, name), reverse=True)
-    candidates = [Timeline.of(root, name) for name in names]
-    candidates.append(Timeline(root))
-    for candidate in candidates:
-        bases = candidate.bases()
-        if bases:
-            files_to_check.append((candidate.bucket, bases[-1].name))
-            break
+    files_to_check: list[tuple[Bucket, str]] = []
+    job_backups = job_files(root)
+    if job_backups:
+        files_to_check.append((root, job_backups[-1].name))
+    base = _newest_base(root, preferred_timeline=timeline)
+    if base is not None:
+        files_to_check.append(base)
     return any(describe(folder, name).is_encrypted for folder, name in files_to_check)
+
+
+def _newest_base(root: Bucket, preferred_timeline: str) -> tuple[Bucket, str] | None:
+    """Return the folder and the name of the newest base backup in the first timeline that has any."""
+    names = sorted(timeline_names(root), reverse=True)  # the newest first
+    if preferred_timeline in names:
+        names.remove(preferred_timeline)
+        names.insert(0, preferred_timeline)
+    timelines = [Timeline.of(root, name) for name in names]
+    timelines.append(Timeline(root))  # the destination may itself be the folder of a timeline
+
+    for timeline in timelines:
+        bases = timeline.bases()
+        if bases:
+            return timeline.bucket, bases[-1].name
+    return None
 
 
 def _read_destination(root: Bucket) -> Catalog:
@@ -112,16 +130,21 @@ def _read_summary(timeline: Timeline, identity: str) -> Summary | None:
         heartbeat = Heartbeat()  # it is unknown when the cluster last ran
 
     lineage = Lineage.decode(base_header.lineage) if base_header else Lineage()
-    term = base_header.term if base_header else 0
-    key_count = None  # only the newest file has a current count
     ends_with_base = isinstance(newest_file(bases, parts), Base)
-    if ends_with_base and base_header:
-        key_count = base_header.keys
-    elif not ends_with_base and part_header:
-        with _ignoring_unreadable():
-            term = part_header.last_term()
-            key_count = part_header.keys
+    term, key_count = _term_and_key_count(base_header, part_header, ends_with_base)
     return Summary(timeline, bases, parts, lineage, term, key_count, heartbeat, identity)
+
+
+def _term_and_key_count(base: Header | None, part: PartHeader | None, ends_with_base: bool) -> tuple[int, int | None]:
+    """Return the Raft term and the number of keys at a timeline's end. If unknown, they are 0 and None."""
+    if part and not ends_with_base:
+        with _ignoring_unreadable():
+            return part.last_term(), part.keys
+    if not base:
+        return 0, None
+    if ends_with_base:
+        return base.term, base.keys
+    return base.term, None  # the log after the base backup has outdated its count
 
 
 def _newest_base_header(timeline: Timeline, bases: list[Base]) -> Header | None:

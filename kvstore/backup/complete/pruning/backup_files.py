@@ -5,6 +5,9 @@ For example, the schedule "hourly" keeps 3 backups, "daily" keeps 7, and an hour
     an hourly file              is deleted once 3 newer hourly files are kept
     a daily file                is deleted once 7 newer daily files are kept
     a file without a schedule   is deleted once any 7 newer files are kept, since 7 is the largest limit
+    a job's earlier attempt     is deleted if the next newer file that is kept is a later attempt of that job
+
+A schedule's limit takes effect only once `keep` files are kept in total.
 
 A job that fails to copy its backup to the destination leaves an *uncopied* file, whose name begins with UNCOPIED.
 Uncopied files can displace each other, but never the file of a successful job.
@@ -36,12 +39,12 @@ def prune_files(
     on_delete: Callable[[str], object] = lambda _: None,
     schedules: Mapping[str, int] | None = None,
 ) -> None:
-    """Delete this cluster's backup files, except for those of the last `keep` jobs.
+    """Delete this cluster's backup files that are obsolete by the rules above.
 
     Afterwards, raise BackupError if some files stay only because they are unreadable or dated in the future.
 
     newest: the header of the backup that the current job has just taken.
-    has_failed: whether the current job has failed to copy that backup.
+    has_failed: whether the current job has failed to copy that backup, which is then uncopied.
     schedules: how many backups each schedule retains, by name.
     """
     files = job_files(bucket)
@@ -55,6 +58,7 @@ def prune_files(
         is_uncopied = name.startswith(UNCOPIED)
         header = describe(bucket, name).header
         if header is None:
+            # Within the limit, the file would stay even if it were readable, so that is no problem.
             if retention.has_reached_largest_limit(is_uncopied):
                 problems.append(f"{bucket.url(name)} is archived or cannot be read")
             continue
@@ -64,13 +68,13 @@ def prune_files(
         backup = _Backup(header, is_uncopied)
         is_after_current = name.removeprefix(UNCOPIED) > newest.file_name  # names sort by time
         if is_after_current:  # the file stays but is not counted, since its date may come from a wrong clock
-            if header.time_ns > newest.time_ns + _CONCURRENT_NS:
+            if _is_dated_in_future(header, newest):
                 problems.append(f"{bucket.url(name)} is dated in the future")
         elif retention.is_obsolete(backup):
             bucket.delete(name)
             on_delete(name)
         else:
-            retention.count_kept(backup)
+            retention.record_kept(backup)
 
     if problems:
         raise BackupError(f"`keep` has skipped {len(problems)} of the files; {problems[-1]}")
@@ -96,16 +100,17 @@ class _Retention:
         self._successful_by_schedule: Counter[str] = Counter()
         self._uncopied_count = 0
         self._last_kept = current  # the backup whose earlier attempts are obsolete
-        self.count_kept(current)
+        self.record_kept(current)
 
-    def count_kept(self, backup: _Backup) -> None:
+    def record_kept(self, backup: _Backup) -> None:
         if backup.is_uncopied:
             self._uncopied_count += 1
         else:
             self._successful_by_schedule[_schedule_of(backup.header)] += 1
 
-        could_displace_successful = backup.is_uncopied and not self._last_kept.is_uncopied
-        if not could_displace_successful:
+        # An uncopied file does not take over from a successful one, since it must not displace successful attempts.
+        is_successful = not backup.is_uncopied
+        if is_successful or self._last_kept.is_uncopied:
             self._last_kept = backup
 
     def is_obsolete(self, backup: _Backup) -> bool:
@@ -126,7 +131,12 @@ class _Retention:
         limit = self._keep_by_schedule[schedule]
         if limit <= 0:  # this schedule keeps all its backups
             return False
-        return self._successful_by_schedule.total() >= self._keep and self._successful_by_schedule[schedule] >= limit
+        has_enough_in_total = self._successful_by_schedule.total() >= self._keep
+        return has_enough_in_total and self._successful_by_schedule[schedule] >= limit
+
+
+def _is_dated_in_future(header: Header, current: Header) -> bool:
+    return header.time_ns > current.time_ns + _CONCURRENT_NS
 
 
 def _is_earlier_attempt(header: Header, later: Header) -> bool:

@@ -25,6 +25,28 @@ _PAGE_CAPACITY: Final = PAGE_BYTES - PAGE.size
 _NO_FLAGS: Final = 0
 _SEQUENCE: Final = 0  # a bucket's counter for generated keys, which is not used here
 
+_Item = tuple[bytes, bytes | int, int]  # (key, value, flags) in a leaf, and (key, child page ID, flags) in a branch
+
+
+def _encode_items(items: list[_Item]) -> list[bytes]:
+    """Return what follows a page's header: all elements, and then their keys and values."""
+    elements: list[bytes] = []
+    bodies: list[bytes] = []
+    element_offset = 0
+    body_offset = fmt.ELEMENT_BYTES * len(items)
+    for key, value_or_child, flags in items:
+        key_distance = body_offset - element_offset  # an element locates its key relative to itself
+        if isinstance(value_or_child, int):
+            elements.append(BRANCH_ELEMENT.pack(key_distance, len(key), value_or_child))
+            bodies.append(key)
+            body_offset += len(key)
+        else:
+            elements.append(LEAF_ELEMENT.pack(flags, key_distance, len(key), len(value_or_child)))
+            bodies += (key, value_or_child)
+            body_offset += len(key) + len(value_or_child)
+        element_offset += fmt.ELEMENT_BYTES
+    return elements + bodies
+
 
 def _empty_header(page_id: int, kind: PageKind) -> bytes:
     """Encode the header of a page with no elements and no overflow pages."""
@@ -38,7 +60,7 @@ class _Level:
     __slots__ = ("items", "size")
 
     def __init__(self) -> None:
-        self.items: list[tuple[bytes, bytes | int, int]] = []  # (key, value or child page ID, flags)
+        self.items: list[_Item] = []
         self.size = 0  # total bytes of the elements, including their keys and values
 
 
@@ -101,26 +123,12 @@ class BboltWriter:
 
     def _write(self, level: _Level, *, leaf: bool) -> int:
         """Encode the page that `level` has collected, queue it for `take`, and return its page ID."""
-        # The distance from an element to its key. For the next element, it grows by this one's key and value, and
-        # shrinks by the size of an element.
-        key_distance = fmt.ELEMENT_BYTES * len(level.items)
-        elements: list[bytes] = []
-        bodies: list[bytes] = []
-        for key, value, flags in level.items:
-            if isinstance(value, int):
-                elements.append(BRANCH_ELEMENT.pack(key_distance, len(key), value))
-                bodies.append(key)
-                key_distance += len(key) - fmt.ELEMENT_BYTES
-            else:
-                elements.append(LEAF_ELEMENT.pack(flags, key_distance, len(key), len(value)))
-                bodies += (key, value)
-                key_distance += len(key) + len(value) - fmt.ELEMENT_BYTES
-
         pages = math.ceil((PAGE.size + level.size) / PAGE_BYTES)
         page_id = self._page_count
         self._page_count += pages
         kind = PageKind.LEAF if leaf else PageKind.BRANCH
-        parts = [PAGE.pack(page_id, kind, len(level.items), pages - 1), *elements, *bodies]
+        overflow_pages = pages - 1
+        parts = [PAGE.pack(page_id, kind, len(level.items), overflow_pages), *_encode_items(level.items)]
         page = b"".join(parts).ljust(pages * PAGE_BYTES, b"\0")
         self._ready.append(page)
         self.ready_bytes += len(page)
@@ -164,8 +172,17 @@ class BboltWriter:
 
     def _meta(self, root: int, page_id: int) -> bytes:
         """Encode a meta page. As in a new bbolt file, the two meta pages differ only in their transaction ID."""
+        transaction_id = page_id
         meta = fmt.META.pack(
-            fmt.MAGIC, fmt.VERSION, PAGE_BYTES, _NO_FLAGS, root, _SEQUENCE, _FREELIST_PAGE, self._page_count, page_id
+            fmt.MAGIC,
+            fmt.VERSION,
+            PAGE_BYTES,
+            _NO_FLAGS,
+            root,
+            _SEQUENCE,
+            _FREELIST_PAGE,
+            self._page_count,
+            transaction_id,
         )
         page = _empty_header(page_id, PageKind.META) + meta + fmt.CHECKSUM.pack(fmt.checksum(meta))
         return page.ljust(PAGE_BYTES, b"\0")
