@@ -22,7 +22,7 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.transaction import WriteGroup
 
 # A delete or revoke counts as big if it would bring its write group above this many keys or bytes.
-BIG_DELETE: Final = 10_000
+BIG_DELETE: Final = 10_000  # keys
 BIG_DELETE_BYTES: Final = 16 << 20
 _CHUNK: Final = 256  # keys that are handled in one step
 
@@ -39,6 +39,7 @@ async def delete_keys(group: WriteGroup, low: bytes, high: bytes | None, on_dele
     buffered: list[Chunk] = []
     count = 0
     size = 0
+    is_big = False
 
     while not scan.done:
         keys, kvs = scan.next()
@@ -48,12 +49,16 @@ async def delete_keys(group: WriteGroup, low: bytes, high: bytes | None, on_dele
         count += len(keys)
         if keys:
             size += sum(map(len, kvs))
-            if count > small_keys_max or size > small_bytes_max:
-                big_delete = _BigDelete(group, budget)
-                await big_delete.take(buffered)
-                await big_delete.take_rest_of(scan, on_deleted)
-                return await big_delete.finish(low, high)
+            is_big = count > small_keys_max or size > small_bytes_max
+        if is_big:
+            break
         await budget.pause_if_spent()
+
+    if is_big:
+        big_delete = _BigDelete(group, budget)
+        await big_delete.take(buffered)
+        await big_delete.take_rest_of(scan, on_deleted)
+        return await big_delete.finish(low, high)
 
     group.mark_range_empty(low, high)  # only a hint, so that later scans skip the range
     for keys, kvs in buffered:
@@ -129,11 +134,11 @@ class _Revocation:
                 self._keys.append(key)
                 self._kvs.append(kv)
                 self._size += len(kv)
-                group.deletes += 1
+                group.deletes += 1  # for /metrics, where a range delete counts once, but a revoke once per key
 
-            # Count the whole write group, since revoking many small leases is as much work as revoking a large one.
+            # Count the whole write group, since revoking many small leases is as much work as revoking a big one.
             total_bytes = group.latest.deleted_bytes + self._size
-            total_keys = len(group.latest.overlay) + len(self._keys)
+            total_keys = len(group.latest.overlay) + len(self._keys)  # `overlay` has every key that the group changed
             if total_bytes > BIG_DELETE_BYTES or total_keys > BIG_DELETE:
                 self._is_big = True
             is_buffer_full = self._size > BIG_DELETE_BYTES or len(self._keys) >= _CHUNK
@@ -147,8 +152,9 @@ class _Revocation:
         if self._is_big:
             await self._flush_buffer()
             await self._writer.write()
-            group.finish_big_revoke(self._lease)
-            group.leases.finish_large_revoke(self._lease, revision=group.ended[self._lease])
+            group.finish_big_revoke(self._lease)  # hides the keys, by adding the lease to `group.ended`
+            revoked_at = group.ended[self._lease]
+            group.leases.finish_big_revoke(self._lease, revoked_at)  # removes the lease itself
         else:
             await _delete_each(group, self._keys, self._kvs, self._budget)
             group.leases.finish_small_revoke(self._lease)

@@ -8,6 +8,7 @@ These attributes say how far back the history reaches:
     indexed_revision   from here on, changes can be looked up by key; `first_revision`, unless that index is incomplete
 
 The table `latest` has the current KeyValue of each key. A row is *stale* if it remains after its lease was revoked.
+The inherited attribute `ended` lists those leases, and `hides` tells whether a row belongs to one of them.
 """
 
 from abc import abstractmethod
@@ -37,7 +38,7 @@ class EngineReader(Reader):
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         self.engine = engine
         self.options = options
-        self.responses = options.responses
+        self.responses = options.responses  # the memory limit that all responses share
 
     @property
     def latest_revision(self) -> int:
@@ -47,7 +48,8 @@ class EngineReader(Reader):
         kv = self.engine.get_latest(key)
         if kv is None or not self.ended:
             return kv
-        return None if hides(self.ended, kv) else kv
+        is_stale = hides(self.ended, kv)
+        return None if is_stale else kv
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
         scan = self.scan(*schema.latest_rows(low, high))
@@ -68,10 +70,11 @@ class EngineReader(Reader):
         return True
 
     @abstractmethod
-    def deadlines_from(self) -> bytes:
+    def deadline_scan_start(self) -> bytes:
         """Return the row key at which to start a scan of TTL deadlines. No deadline is stored before it."""
 
     def count_expired(self, low: bytes, high: bytes | None) -> int | None:
+        """Count the keys of [low, high) that have expired but are not deleted yet. None means too many to count."""
         expired_until = self.expired_until()
         if expired_until == NOTHING_EXPIRED:
             return 0
@@ -79,7 +82,7 @@ class EngineReader(Reader):
         if not range_has_ttls:
             return 0
 
-        scan = self.scan(self.deadlines_from(), deadline_row(expired_until + 1))
+        scan = self.scan(self.deadline_scan_start(), deadline_row(expired_until + 1))
         due_keys = deadline_keys(scan.keys(EXPIRED_COUNTED_MAX))
         if not scan.done:
             return None
@@ -89,6 +92,7 @@ class EngineReader(Reader):
             if not contains(low, high, key):
                 continue
             kv = self.get_latest(key)
+            # The deadline may be outdated, if the key has been deleted or put again since.
             if kv is not None and self.deadline_of(key, kv) <= expired_until:
                 count += 1
         return count
@@ -104,6 +108,7 @@ class EngineReader(Reader):
         return self.engine.scan_back(low, high)
 
     def budget(self) -> Budget:
+        """Return a time slice. Once it is spent, the work pauses so that the event loop can run."""
         return Budget(self.options.clock, self.options.slice_ns)
 
     def background_budget(self) -> Budget:

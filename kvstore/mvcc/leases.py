@@ -1,13 +1,14 @@
-"""Leases in the store: their rows, the keys bound to them, and cleaning up after large revokes.
+"""Leases in the store: their rows, the keys bound to them, and cleaning up after big revokes.
 
     lease      g ID          -> its TTL, and what was left of it at the last checkpoint
     binding    k ID KEY      -> empty; it counts only while the key's KeyValue names the lease
-    to sweep   m ended/ ID   -> the revision of a large revoke, or 0 if only bindings are left to remove
+    stale      m ended/ ID   -> the revision of a big revoke, or 0 if only bindings are left to remove
 
 Expiry times are not part of the replicated state: the leader tracks them (server/lessor.py).
 
-Removing a million scattered rows at once would block the event loop for seconds. So a large revoke or delete leaves
-*stale* rows behind, and lists the lease in `store.ended`. For example, lease 7 is revoked at revision 90:
+A *small* revoke deletes its keys and bindings at once. With a million keys, that would block the event loop for
+seconds. So a *big* revoke or delete leaves *stale* rows behind. `store.ended` lists the *stale leases*, which have such
+rows; after a big delete, a stale lease may still be live. For example, lease 7 is revoked at revision 90:
 
     1. The revoke writes `m ended/ 7` -> 90.
     2. Readers skip the rows of `latest` (the current KeyValues) that name lease 7 and are not newer than revision 90.
@@ -27,12 +28,14 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.latest import NOWHERE, StaleLeases
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.scans import Scan
+from kvstore.mvcc.schema import leased_row as binding_row
+from kvstore.mvcc.schema import leased_rows as binding_rows
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import EngineReader, MvccStore, Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
 _CHUNK: Final = 256
-# Stored instead of the revision of a large revoke if only the lease's bindings are stale.
+# Stored instead of the revision of a big revoke if only the lease's bindings are stale.
 _NOT_REVOKED: Final = 0
 _ROW: Final = Struct(">qq")
 _KEY_AT: Final = 9  # a lease-to-key index row begins with 1 byte for its kind and 8 for the lease ID
@@ -71,7 +74,7 @@ async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
     budget = reader.budget()
     keys: list[bytes] = []
     with Meter(reader.responses) as meter:
-        for key in _stored_keys(reader.scan(*schema.leased_rows(lease))):
+        for key in _stored_keys(reader.scan(*binding_rows(lease))):
             kv = reader.get_latest(key)
             if kv is not None and lease_of(kv) == lease:
                 meter.keep([key])
@@ -98,7 +101,7 @@ class LeaseOverlay:
         self._bindings: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
         self._small_revokes: set[int] = set()  # leases whose bindings are all to be deleted
         self._with_stale_bindings: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
-        self._large_revokes: StaleLeases = {}  # lease -> the revision of its revoke
+        self._big_revokes: StaleLeases = {}  # lease -> the revision of its revoke
         self.changes: list[LeaseChange] = []
 
     def get(self, lease: int) -> LeaseRow | None:
@@ -117,9 +120,11 @@ class LeaseOverlay:
         self._changed_leases[lease] = row
         self.changes.append(LeaseChange(lease, row, granted=False))
 
-    def bind(self, lease: int, key: bytes, bound: bool) -> None:
-        """Bind the key to the lease, or unbind it if `bound` is False."""
-        self._bindings.setdefault(lease, {})[key] = bound
+    def bind(self, lease: int, key: bytes) -> None:
+        self._bindings.setdefault(lease, {})[key] = True
+
+    def unbind(self, lease: int, key: bytes) -> None:
+        self._bindings.setdefault(lease, {})[key] = False
 
     def schedule_sweep_of_bindings(self, lease: int) -> None:
         """Note that a big delete has removed keys of this lease without unbinding them."""
@@ -129,9 +134,9 @@ class LeaseOverlay:
         """Keys from `start` on that may be bound to the lease at this moment, in key order."""
         changed = self._bindings.get(lease, {})
         added = sorted(key for key, bound in changed.items() if bound and key >= start)
-        if lease in self._small_revokes or lease in self._large_revokes:
+        if lease in self._small_revokes or lease in self._big_revokes:
             return iter(added)  # this group has revoked the lease, so its stored bindings are void
-        low, high = schema.leased_rows(lease)
+        low, high = binding_rows(lease)
         stored = (key for key in _stored_keys(self._store.scan(low + start, high)) if key not in changed)
         return merge(stored, added)
 
@@ -140,13 +145,13 @@ class LeaseOverlay:
         self._changed_leases[lease] = None
         self.changes.append(LeaseChange(lease, row=None, granted=False))
         self._small_revokes.add(lease)
-        self._bindings.pop(lease, None)
+        self._bindings.pop(lease, None)  # `write` deletes all of them as one range
 
-    def finish_large_revoke(self, lease: int, revision: int) -> None:
+    def finish_big_revoke(self, lease: int, revision: int) -> None:
         """Remove a lease whose keys count as deleted at `revision`, and leave their rows to LeaseSweeper."""
         self._changed_leases[lease] = None
         self.changes.append(LeaseChange(lease, row=None, granted=False))
-        self._large_revokes[lease] = revision
+        self._big_revokes[lease] = revision  # the bindings stay, since the sweeper finds the keys through them
 
     def write(self, batch: WriteBatch) -> None:
         """Add all changes to the last batch of the group."""
@@ -160,15 +165,15 @@ class LeaseOverlay:
                 batch.put(schema.lease_row(lease), row.encode())
 
         for lease in self._small_revokes:
-            batch.delete_range(*schema.leased_rows(lease))
+            batch.delete_range(*binding_rows(lease))
         for lease, keys in self._bindings.items():
             for key, bound in keys.items():
                 if bound:
-                    batch.put(schema.leased_row(lease, key), b"")
+                    batch.put(binding_row(lease, key), b"")
                 else:
-                    batch.delete(schema.leased_row(lease, key))
+                    batch.delete(binding_row(lease, key))
 
-        for lease, revision in self._leases_to_sweep().items():
+        for lease, revision in self._stale_leases().items():
             batch.put(schema.stale_lease_row(lease), schema.pack_u64(revision))
 
     @property
@@ -178,24 +183,24 @@ class LeaseOverlay:
             or self._bindings
             or self._small_revokes
             or self._with_stale_bindings
-            or self._large_revokes
+            or self._big_revokes
         )
 
-    def _leases_to_sweep(self) -> StaleLeases:
+    def _stale_leases(self) -> StaleLeases:
         """Return the leases that this group leaves to LeaseSweeper, each with the revision of its revoke or 0."""
-        leases = sorted(self._with_stale_bindings - self._small_revokes)
-        # Keep the revision of an earlier large revoke, whose rows must stay hidden.
-        to_sweep = {lease: self._store.ended.get(lease, _NOT_REVOKED) for lease in leases}
-        return to_sweep | self._large_revokes
+        leases = sorted(self._with_stale_bindings - self._small_revokes)  # a small revoke leaves no bindings
+        # Keep the revision of an earlier big revoke, whose rows must stay hidden.
+        stale_leases = {lease: self._store.ended.get(lease, _NOT_REVOKED) for lease in leases}
+        return stale_leases | self._big_revokes
 
     def committed(self) -> None:
         """Pass the leases with stale rows on to the store. Call this once the batch is written."""
-        if not self._with_stale_bindings and not self._large_revokes:
+        if not self._with_stale_bindings and not self._big_revokes:
             return
-        to_sweep = self._leases_to_sweep()
-        if to_sweep:
-            self._store.ended = self._store.ended | to_sweep
-            self._store.stale_since_sweep_began.update(to_sweep)
+        stale_leases = self._stale_leases()
+        if stale_leases:
+            self._store.ended = self._store.ended | stale_leases
+            self._store.stale_since_sweep_began.update(stale_leases)
 
 
 def _stored_keys(scan: Scan) -> Iterator[bytes]:
@@ -208,7 +213,7 @@ def _stored_keys(scan: Scan) -> Iterator[bytes]:
 
 @final
 class LeaseSweeper:
-    """Removes the rows that large revokes and deletes leave behind. Check `pending` at startup and after commits."""
+    """Removes the rows that big revokes and deletes leave behind. Check `pending` at startup and after commits."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
@@ -239,10 +244,13 @@ class LeaseSweeper:
             await budget.pause_if_spent()
             if store.engine is not engine:
                 return  # a snapshot has replaced the state, so these leases are out of date
+        self._forget_swept_leases()
 
-        # Leases that got stale rows during this pass keep their `m ended/` row for the next pass.
+    def _forget_swept_leases(self) -> None:
+        """Remove the `m ended/` rows, except those of the leases that got more stale rows during this pass."""
+        store = self._store
         unswept = {lease: store.ended[lease] for lease in sorted(store.stale_since_sweep_began)}
-        batch = engine.batch()
+        batch = store.engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
         for lease, revision in unswept.items():
             batch.put(schema.stale_lease_row(lease), schema.pack_u64(revision))
@@ -255,22 +263,22 @@ class LeaseSweeper:
         """Delete a lease's stale bindings, and the rows of `latest` that its revoke has hidden."""
         store = self._store
         engine = store.engine
-        scan = store.scan(*schema.leased_rows(lease))
-        while binding_rows := scan.keys(_CHUNK):
+        scan = store.scan(*binding_rows(lease))
+        while rows := scan.keys(_CHUNK):
             await engine.wait_for_memtable(budget)
             if store.engine is not engine:
-                return
+                return  # a snapshot has replaced the state
 
             # Nothing awaits from here to the write, so no key can change between its check and its deletion.
             batch = engine.batch()
-            for binding_row in binding_rows:
-                key = binding_row[_KEY_AT:]
+            for row in rows:
+                key = row[_KEY_AT:]
                 kv = engine.get_latest(key)
                 message = None if kv is None else KeyValue.FromString(kv)
                 if message is None or message.lease != lease:  # the key was deleted, or has left the lease
-                    batch.delete(binding_row)
-                elif message.mod_revision <= revoked_at:
-                    batch.delete(binding_row)
+                    batch.delete(row)
+                elif message.mod_revision <= revoked_at:  # a newer key belongs to a live lease, and stays
+                    batch.delete(row)
                     batch.delete(schema.LATEST + key)
             store.write(batch)
             await budget.pause_if_spent()

@@ -28,7 +28,10 @@ _ROW_NS: Final = 10_000
 
 @final
 class UnchangedRows:
-    """Reads the stored rows that are not dead. It skips `empty_intervals`, and adds those that it finds."""
+    """Reads the stored rows that are not dead. It skips `empty_intervals`, and adds those that it finds.
+
+    The current *gap* runs from `next_row`, just after the last returned row, to the next row that is not dead.
+    """
 
     def __init__(
         self,
@@ -71,31 +74,32 @@ class UnchangedRows:
         began = self._clock()
         rows = scan.rows(limit)
         # The scan does not say where it has skipped RocksDB's tombstones or the rows of revoked leases. If there is a
-        # sign of either, every gap is worth remembering.
-        is_slow = self._clock() - began > _READ_NS + _ROW_NS * len(rows)
-        may_have_skipped_revoked = len(rows) < limit and not scan.is_unfiltered
+        # sign of either, every gap is worth remembering. A wrong guess affects only the speed, never the result.
+        may_have_skipped_tombstones = self._clock() - began > _READ_NS + _ROW_NS * len(rows)
+        filters_revoked = not scan.is_unfiltered
+        may_have_skipped_revoked = filters_revoked and len(rows) < limit
 
-        unchanged = self._without_changed(rows, remember_all_gaps=is_slow or may_have_skipped_revoked)
+        unchanged = self._consume(rows, remember_all_gaps=may_have_skipped_tombstones or may_have_skipped_revoked)
         if may_have_skipped_revoked:  # the skipped rows may come after the last returned one
             self._gap_has_dead_rows = True
         return unchanged
 
-    def _without_changed(self, rows: list[_Row], remember_all_gaps: bool) -> list[_Row]:
-        """Leave out the rows whose keys are in the overlay, and remember the resulting gaps as empty."""
+    def _consume(self, rows: list[_Row], remember_all_gaps: bool) -> list[_Row]:
+        """Return the rows that the overlay does not change. Advance past them, and remember the gaps as empty."""
         unchanged: list[_Row] = []
-        for row, kv in rows:
-            key = row[1:]
+        for row_key, kv in rows:
+            key = row_key[1:]  # without the "l"
             if key in self._overlay:
                 self._gap_has_dead_rows = True
                 continue
             if self._gap_has_dead_rows or remember_all_gaps:
-                add_interval(self._empty_intervals, self.next_row, row)
-            unchanged.append((row, kv))
-            self._begin_gap(row + b"\0")
+                add_interval(self._empty_intervals, self.next_row, row_key)
+            unchanged.append((row_key, kv))
+            self._begin_gap(row_key + b"\0")  # the smallest row key after this one
         return unchanged
 
-    def _begin_gap(self, row: bytes) -> None:
-        self.next_row = row
+    def _begin_gap(self, row_key: bytes) -> None:
+        self.next_row = row_key
         self._gap_has_dead_rows = False
 
 
@@ -133,12 +137,12 @@ class OverlayScan(LatestScan):
         rows: list[_Row] = []
         end = min(self._next_written + limit, self._written_end)
         for key in self._written_keys[self._next_written : end]:
-            row = schema.LATEST + key
-            if row >= end_row:
+            row_key = schema.LATEST + key
+            if row_key >= end_row:
                 break
             kv = self._overlay[key]
             assert kv is not None
-            rows.append((row, kv))
+            rows.append((row_key, kv))
         return rows
 
     def _advance_past(self, rows: list[_Row]) -> None:

@@ -1,5 +1,7 @@
 """The quotas in the state, and the usage of the prefixes that have one.
 
+A row's key is the byte "u", then "p" or "u" for its kind, and then the prefix or the user's name:
+
     u p PREFIX -> PrefixQuota    limits and usage
     u u NAME   -> UserQuota      limits
 
@@ -7,7 +9,8 @@ The usage of a prefix is the number of its live keys, and the bytes of these key
 key updates it in the same batch, so it is exact, and it depends neither on history nor on how entries are grouped.
 
 The keys that exist when a quota is set are counted in key order, by several entries (state/quota_commands.py).
-Meanwhile, changes of keys from `uncounted` on are ignored, since the count will see their result.
+Meanwhile, the field `uncounted` is the first key not yet counted. Changes from that key on are ignored, since the
+count will see their result.
 """
 
 from collections.abc import Callable, Iterable
@@ -55,7 +58,8 @@ class QuotaTable:
         self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # writes rejected per prefix since startup, for /metrics
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
-        # Returns the subscriptions by queue, as apply sees them. `Tasks` sets this callback.
+        # Returns the subscriptions by queue, and none until `Tasks` sets it. The quota check needs them to recognize
+        # writes that drain a subscription (state/draining.py).
         self.subscriptions: Callable[[], dict[str, Subscription]] = dict
 
     def load(self, scan: Scan) -> None:
@@ -80,7 +84,7 @@ class QuotaTable:
 
 @final
 class QuotaChanges:
-    """The quotas as a write group sees them. The shared QuotaTable changes only when the group commits."""
+    """The quotas as a write group sees them. Those in the shared QuotaTable change only when the group commits."""
 
     def __init__(self, table: QuotaTable) -> None:
         self._table = table
@@ -142,6 +146,7 @@ class QuotaChanges:
                 quota.used_bytes = max(0, quota.used_bytes + added_bytes)
 
     def count_refusal(self, prefix: bytes) -> None:
+        """Count a rejected write. This is a metric and not state, so it does not wait for the commit."""
         self._table.refusals[prefix] = self._table.refusals.get(prefix, 0) + 1
 
     # Setting and removing
@@ -180,7 +185,10 @@ class QuotaChanges:
 
     def committed(self) -> None:
         """Update the shared QuotaTable. Call this once the batch is written."""
-        # Unless a quota was set or removed, this is the table's own dict, and nothing else needs updating.
-        self.prefixes.update(self._edited)
-        if self.prefixes is not self._table.prefixes or self.users is not self._table.users:
-            self._table.replace(self.prefixes, self.users)
+        table = self._table
+        were_quotas_set_or_removed = self.prefixes is not table.prefixes or self.users is not table.users
+        if were_quotas_set_or_removed:
+            self.prefixes.update(self._edited)
+            table.replace(self.prefixes, self.users)
+        else:
+            table.prefixes.update(self._edited)

@@ -10,6 +10,9 @@ The database may hold rows of revisions above `current_revision`: parts of a big
 crash has left of one. Every reader ignores them, and when the log is replayed they are written again.
 
 *Log time* is the replicated clock: the time in the log's entries, in nanoseconds.
+
+Revoking a lease with many keys leaves *stale* rows, which readers skip until LeaseSweeper has deleted them. `ended`
+maps each such lease to the revision of its revoke, and `stale_range` bounds those rows.
 """
 
 import asyncio
@@ -82,6 +85,7 @@ class MvccStore(ViewedStore):
     """The open store. Use it only from the thread of its event loop."""
 
     # Copies of stored rows, which `_load` reads and their writers keep up to date.
+    # The base classes declare the others: the revisions, `ended`, `stale_range`, `auth`, and those of `load_history`.
     format: int
     feature_level: int
     state: StateRow
@@ -131,6 +135,7 @@ class MvccStore(ViewedStore):
     # Loading
 
     def _load(self) -> None:
+        """Read the copies of stored rows. `swap` must take over each attribute that is set here."""
         engine = self.engine
         self.format = load_or_create_format(engine)
         self.feature_level = load_number(engine, schema.FEATURE_LEVEL)
@@ -153,11 +158,12 @@ class MvccStore(ViewedStore):
         """Reload the retention policy, the pruning and erasure state, and the first fully indexed revision."""
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
+        # Where each key's history begins: by the retention policy alone, and then also by the limits of topics.
         self.horizon = Horizon.decode(self.history.horizon, min_revision=self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
 
-        self.erasures = load_number(self.engine, schema.ERASURES)
-        self.erased = load_number(self.engine, schema.META_ERASED)
+        self.erasures = load_number(self.engine, schema.ERASURES)  # how many were requested
+        self.erased = load_number(self.engine, schema.META_ERASED)  # how many have finished
 
         # Old releases deleted the index of the revisions that they compacted. history/reindexing.py rebuilds it.
         compacted = self.engine.get(schema.META_COMPACTED)
@@ -187,9 +193,10 @@ class MvccStore(ViewedStore):
         """Like `get_latest` for a batch of keys. The result omits keys for which batching would not be faster."""
         kvs: dict[bytes, bytes | None] = {}
         keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
-        if len(keys) > 1 and not self.ended:
+        if len(keys) > 1 and not self.ended:  # a batch read would not skip stale rows
             for position, row in enumerate(self.engine.latest_rows(keys)):
-                if row is None or row[0] != LARGE:  # a large value needs a second read, so it is left out
+                needs_second_read = row is not None and row[0] == LARGE  # the row only points to a large value
+                if not needs_second_read:
                     kvs[keys[position]] = row
         return kvs
 
@@ -205,9 +212,11 @@ class MvccStore(ViewedStore):
         return kvs
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
+        """Return the number of keys in [low, high), or None if the cache cannot tell."""
         return self.key_counts.count(self.engine, *schema.latest_rows(low, high))
 
     def begin_counts(self, low: bytes, high: bytes | None) -> CountsBuilder | None:
+        """Return a builder that caches the counts of [low, high), or None if they cannot be cached."""
         if self.may_have_stale_rows(low, high):
             return None
         low_row, high_row = schema.latest_rows(low, high)
@@ -226,13 +235,15 @@ class MvccStore(ViewedStore):
         return max(self.last_entry_time, self.estimate_time())
 
     def expired_until(self) -> int:
+        """Return the log time up to which deadlines have passed, or NOTHING_EXPIRED if no key is due."""
         if not self.deadlines.is_used:
             return NOTHING_EXPIRED
         now = max(self.last_entry_time, self.estimate_time() - EXPIRY_GRACE_NS)
         next_deadline = self.deadlines.earliest(now)
         return now if next_deadline <= now else NOTHING_EXPIRED
 
-    def deadlines_from(self) -> bytes:
+    def deadline_scan_start(self) -> bytes:
+        """Return a row key before which no TTL deadline is stored."""
         return self.deadlines.scan_start
 
     def has_ttl_records(self) -> bool:

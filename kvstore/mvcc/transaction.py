@@ -53,7 +53,7 @@ class WriteGroup(KeyWriter):
         self._last_requests: dict[int, tuple[int, int]] = {}  # member ID -> (boot, sequence) of its last request
 
         # For the storage quota.
-        self._old_sizes = store.live
+        self._base_sizes = store.live  # the sizes before this group's writes, adjusted by any compaction
         self._permanent_bytes = 0  # the size of new rows that are never deleted
 
         # The current entry and request.
@@ -77,17 +77,18 @@ class WriteGroup(KeyWriter):
     def begin_entry(self, time: int) -> None:
         """Start the requests of another entry. `time` is that entry's time, in nanoseconds since 1970."""
         self.entry_time = max(self.entry_time, time)
+        # Keys expire by the time of the entry. NOTHING_EXPIRED lets requests skip all checks of TTLs.
         self._expired_until = self.entry_time if self.ttls.may_be_due(self.entry_time) else NOTHING_EXPIRED
         self._cost = None
 
     def begin_keyed_request(self, is_metered: bool) -> None:
-        """Start a request that has an idempotency key."""
+        """Start a request that has an idempotency key. `is_metered` limits the memory of its response."""
         # Keep this reset in its own method. If inlined, mypyc infers that the field stays None and rejects a bool.
         self.txn_succeeded = None
         self.is_metered = is_metered
 
     def begin_metered_request(self) -> EntryCost:
-        """Return the entry's cost budget, with a fresh share for the next request."""
+        """Return the entry's budget of work (not of memory), with a fresh share for the next request."""
         if self._cost is None:
             self._cost = EntryCost()
         self._cost.begin_request()
@@ -101,7 +102,7 @@ class WriteGroup(KeyWriter):
         return self._meters[-1]
 
     def seen(self, member: int) -> tuple[int, int]:
-        """Return (boot, sequence) of the last applied request from this member."""
+        """Return (boot, sequence) of the last applied request from this member, to detect duplicates."""
         return self._last_requests.get(member) or self.store.seen.get(member) or _NEVER_SEEN
 
     def see(self, member: int, identity: tuple[int, int]) -> None:
@@ -150,12 +151,14 @@ class WriteGroup(KeyWriter):
         """Set the compact revision, so that the quota stops counting the changes before it."""
         assert self.compact_revision < revision <= self.current_revision
         self.compact_revision = revision
+        # A SizeMark has the size of the live keys, and the total bytes written, as of one revision.
         if revision == self.current_revision:
-            history_bytes = self.history.spilled_bytes + rows_bytes(self.history.drain_buffer())
-            mark = SizeMark(self._live_bytes, self._old_sizes.written + history_bytes)
+            batch = self.history.drain_buffer()  # moves buffered rows into the batch, where they stay for the commit
+            history_bytes = self.history.spilled_bytes + rows_bytes(batch)
+            mark = SizeMark(key_bytes=self._live_bytes, written_bytes=self._base_sizes.written + history_bytes)
         else:  # the store has saved its sizes at some past revisions
             mark = mark_at(self.store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-        self._old_sizes = self._old_sizes.compacted(mark)
+        self._base_sizes = self._base_sizes.compacted(mark)
 
     # Spilling: writing history rows ahead of the commit, to bound memory
 
@@ -219,8 +222,10 @@ class WriteGroup(KeyWriter):
                 live_bytes += LEASE_BYTES
             if change.row is None:  # revoked
                 live_bytes -= LEASE_BYTES
-        old = self._old_sizes
-        return LiveBytes(live_bytes, old.written + added_bytes, old.base_keys, old.base_written)
+        base = self._base_sizes
+        written_bytes = base.written + added_bytes
+        # The last two fields are the same two sizes as of the compact revision.
+        return LiveBytes(live_bytes, written_bytes, base.base_keys, base.base_written)
 
     def _put_other_rows(self, batch: WriteBatch) -> None:
         if self.store.format < _NEWEST_FORMAT:
@@ -246,6 +251,7 @@ class WriteGroup(KeyWriter):
     def _put_format(self, batch: WriteBatch) -> None:
         """Upgrade the store's format if needed, so that older releases refuse to open rows that they cannot read."""
         retention = self._cluster_changes.get(schema.HISTORY)
+        # Each format includes the older ones, so the cases go from the newest format to the oldest.
         if schema.FEATURE_LEVEL in self._cluster_changes:
             needed = schema.LEVEL_FORMATS[self.feature_level]
         elif retention is not None and history_state(retention).budget.prefixes:

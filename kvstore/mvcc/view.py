@@ -42,22 +42,27 @@ class ReadView(EngineReader):
 
     def __init__(self, store: ViewedStore) -> None:
         super().__init__(store.engine, store.options)
+
+        # Frozen at creation.
         self.current_revision = store.current_revision
         self.compact_revision = store.compact_revision
         self.first_revision = store.first_revision
-        self.horizon = store.horizon
-        self.pruned = store.pruned
-        self.indexed_revision = store.indexed_revision
-        self.ended = store.ended
-        self.stale_range = store.stale_range
+        self.horizon = store.horizon  # where the history of each key begins
+        self.pruned = store.pruned  # the same, but also after the limits of topics
+        self.indexed_revision = store.indexed_revision  # from here on, changes can be looked up by key
+        self.ended = store.ended  # revoked leases whose keys still have rows, which reads skip
+        self.stale_range = store.stale_range  # where such rows may be
         self.auth = store.auth
         self.erasures = store.erasures
-        self.cold = store.engine.cold  # prefetches rows from the disk in threads
-        self._store = store
         self._writes_at_creation = store.writes
-        self._expired_until = store.expired_until()
-        self._deadlines_from = store.deadlines_from()
-        self.page_counts = store.page_counts
+        self._expired_until = store.expired_until()  # keys with a TTL deadline up to this time have expired
+        self._deadline_scan_start = store.deadline_scan_start()
+
+        # Shared with the store.
+        self._store = store
+        self.cold = store.engine.cold  # prefetches rows from the disk in threads
+        self.page_counts = store.page_counts  # how many keys follow the pages that were served recently
+
         self._iterator: RdictIter | None = store.engine.iterator()  # None after `close`
 
     @property
@@ -74,8 +79,8 @@ class ReadView(EngineReader):
     def expired_until(self) -> int:
         return self._expired_until
 
-    def deadlines_from(self) -> bytes:
-        return self._deadlines_from
+    def deadline_scan_start(self) -> bytes:
+        return self._deadline_scan_start
 
     def get_ttl(self, key: bytes) -> bytes | None:
         if self._is_current:
@@ -97,6 +102,11 @@ class ReadView(EngineReader):
         return bool(self.scan(row, row + b"\0").keys(1))
 
     def get(self, row: bytes) -> bytes | None:
+        """Read a row of the history.
+
+        Such a row changes only if it is pruned or erased. So the faster read of the live store is tried first, even
+        after a write. That needs no iterator, and so also works on a closed view.
+        """
         value = super().get(row)
         if self._is_current or self._iterator is None:
             return value
@@ -117,9 +127,11 @@ class ReadView(EngineReader):
         return ScanBack(self.engine, self._iterator, low, high)
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
+        """Return the cached number of keys, or None if it is unknown. The cache describes only the current state."""
         return self._store.count_latest(low, high) if self._is_current else None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> CountsBuilder | None:
+        """Return a builder that fills that cache, or None if the counts cannot be cached."""
         return self._store.begin_counts(low, high) if self._is_current else None
 
     def close(self) -> None:

@@ -4,6 +4,9 @@ Each deletion has two rows: one of `events`, which is ordered by revision, and o
 key. Readers ignore them until the commit. All deletions share one revision, in which `sub` is the position of each.
 
 A *write group* is the uncommitted changes of some log entries. To *spill* is to write its history rows early.
+
+`hold_merges` keeps RocksDB's background merges from competing with the delete. A hold expires after a few seconds, so
+it is renewed repeatedly and never released.
 """
 
 import asyncio
@@ -30,9 +33,9 @@ class DeletionWriter:
     A large number of rows goes into a table file, which costs less than half as much as writing to the memtable.
     """
 
-    def __init__(self, group: WriteGroup, budget: Budget, chunk_keys: int) -> None:
-        """chunk_keys: how many keys to handle between two checks of `budget`, the time slice."""
-        self._chunk_keys = chunk_keys
+    def __init__(self, group: WriteGroup, budget: Budget, keys_per_chunk: int) -> None:
+        """keys_per_chunk: how many keys to handle between two checks of `budget`, the time slice."""
+        self._keys_per_chunk = keys_per_chunk
         self._group = group
         self._budget = budget
         # Chunks of keys whose rows are not written yet, each with the sub-revision of its first key.
@@ -41,33 +44,42 @@ class DeletionWriter:
         self._size = 0  # total size of their rows
 
     async def add(self, keys: list[bytes], kvs: list[bytes]) -> None:
-        """Count the deletions in the write group, and buffer them until their rows would fill a file."""
-        for start in range(0, len(keys), self._chunk_keys):
-            chunk = keys[start : start + self._chunk_keys]
-            first_sub = self._group.account_for_deletions(chunk, kvs[start : start + self._chunk_keys])
+        """Count the deletions in the write group, and buffer them until their rows would fill a file.
+
+        kvs: the encoded KeyValues that the keys had.
+        """
+        for start in range(0, len(keys), self._keys_per_chunk):
+            chunk = keys[start : start + self._keys_per_chunk]
+            first_sub = self._group.account_for_deletions(chunk, kvs[start : start + self._keys_per_chunk])
             self._chunks.append((chunk, first_sub))
             self._count += len(chunk)
             self._size += _DELETION_BYTES * len(chunk) + 2 * sum(map(len, chunk))
             if self._size >= FILE_BYTES:
                 await self.write()
-            await self._group.spill_if_large(self._budget)  # writes the TTL records of keys that had expired
+            # `account_for_deletions` adds a history row for each key whose TTL had expired, and these may pile up.
+            await self._group.spill_if_large(self._budget)
             await self._budget.pause_if_spent()
 
     async def write(self) -> None:
         """Write the rows of all deletions that were added."""
-        group = self._group
-        engine = group.store.engine
-        if self._count >= FILE_KEYS_MIN and engine.has_few_files():
+        # RocksDB delays all writes if too many table files pile up.
+        if self._count >= FILE_KEYS_MIN and self._group.store.engine.has_few_files():
             await self._write_file()
         else:
-            for keys, first_sub in self._chunks:
-                await engine.hold_merges()
-                group.history.add_deletions(keys, group.current_revision + 1, first_sub)
-                await group.spill_if_large(self._budget)
-                await self._budget.pause_if_spent()
+            await self._write_to_memtable()
         self._chunks = []
         self._count = 0
         self._size = 0
+
+    async def _write_to_memtable(self) -> None:
+        group = self._group
+        engine = group.store.engine
+        revision = group.current_revision + 1  # the revision that the delete will create
+        for keys, first_sub in self._chunks:
+            await engine.hold_merges()
+            group.history.add_deletions(keys, revision, first_sub)
+            await group.spill_if_large(self._budget)
+            await self._budget.pause_if_spent()
 
     async def _write_file(self) -> None:
         group = self._group

@@ -1,7 +1,8 @@
 """KeyWriter: puts and deletes keys. A request makes its changes, and `end_request` turns them into one revision.
 
 Each change updates `latest` (the current KeyValues), `history`, the leases, the sizes and quotas, and the events for
-watchers. A `kv` is an encoded KeyValue, and `sub` is the position of a change within its revision.
+watchers. A `kv` is an encoded KeyValue, and `sub` is the position of a change within its revision. `prev` is the
+`kv` that a change replaces. A `kv` of at least `large_bytes` is stored only in its event, to which `latest` points.
 
 A *big delete* has too many keys to hold in memory. Instead of `delete_many`, its caller (../deletes.py) uses:
 
@@ -34,8 +35,14 @@ _NO_LEASE: Final = 0
 class KeyWriter(UncommittedReader):
     """Changes the `latest`, `leases` and `ttls` through which its base class reads.
 
-    The base class also has `request_changes`, the number of changes that the current request has made, and
-    `_expired_until`, the time up to which the deadlines of keys have passed.
+    It also maintains these attributes of the base class:
+
+        current_revision   the revision of the last finished request; the current request writes at the next one
+        latest_revision    that next revision if the current request has changed a key, or else `current_revision`
+        request_changes    the number of changes that the current request has made
+        ended              the leases whose keys a big revoke has hidden, each with the revision of the revoke
+
+    Keys with a deadline up to the time `_expired_until` have expired. If it is NOTHING_EXPIRED, no TTL needs checking.
     """
 
     def __init__(self, store: MvccStore, emit_events: bool) -> None:
@@ -77,13 +84,15 @@ class KeyWriter(UncommittedReader):
             self.latest.created_keys.append(key)
             self._live_bytes += len(kv) + KEY_BYTES
         else:
-            before = KeyValue.FromString(prev)
-            kv = key_value(key, varint(before.create_revision), revision_varint, before.version + 1, value, lease)
+            prev_parsed = KeyValue.FromString(prev)
+            kv = key_value(
+                key, varint(prev_parsed.create_revision), revision_varint, prev_parsed.version + 1, value, lease
+            )
             self._live_bytes += len(kv) - len(prev)
-            if before.lease and before.lease != lease:
-                self.leases.bind(before.lease, key, bound=False)
+            if prev_parsed.lease and prev_parsed.lease != lease:
+                self.leases.unbind(prev_parsed.lease, key)
         if lease:
-            self.leases.bind(lease, key, bound=True)
+            self.leases.bind(lease, key)
         if self.quotas is not None:
             self.quotas.put(key, value, prev)
 
@@ -113,6 +122,7 @@ class KeyWriter(UncommittedReader):
         if may_have_expired and self.delete_expired([key]):
             prev = None
 
+        # Build the KeyValue, as in `put`.
         revision_varint = self._next_revision_varint
         revision = self.current_revision + 1
         if prev is None:
@@ -120,14 +130,17 @@ class KeyWriter(UncommittedReader):
             self.latest.created_keys.append(key)
             self._live_bytes += len(kv) + KEY_BYTES
         else:
-            before = KeyValue.FromString(prev) if parsed is None else parsed
-            kv = key_value(key, varint(before.create_revision), revision_varint, before.version + 1, value, _NO_LEASE)
+            prev_parsed = KeyValue.FromString(prev) if parsed is None else parsed
+            kv = key_value(
+                key, varint(prev_parsed.create_revision), revision_varint, prev_parsed.version + 1, value, _NO_LEASE
+            )
             self._live_bytes += len(kv) - len(prev)
-            if before.lease:
-                self.leases.bind(before.lease, key, bound=False)
+            if prev_parsed.lease:
+                self.leases.unbind(prev_parsed.lease, key)
         if self.quotas is not None:
             self.quotas.put(key, value, prev)
 
+        # Store it as the revision's only change.
         event = put_event(kv)
         self.history.buffered_versions.append(schema.version_key(key, revision, sub=0))
         row = schema.event_row(revision, sub=0)
@@ -140,11 +153,13 @@ class KeyWriter(UncommittedReader):
             self.latest.set(key, kv)
 
         if self._collector.is_enabled:
+            # A single event needs no collecting. False means that it is not a deletion.
             self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
             # The size of the log entries bounds that of new values, so only large previous values need counting.
             if prev is not None and len(prev) >= self.latest.large_bytes:
                 self._collector.count_bytes(len(prev))
 
+        # Finish the revision, as in `end_request`.
         self.current_revision = revision
         self.revision_varint = revision_varint
         self._next_revision_varint = varint(revision + 1)
@@ -184,7 +199,7 @@ class KeyWriter(UncommittedReader):
 
         lease = lease_of(prev)
         if lease:
-            self.leases.bind(lease, key, bound=False)
+            self.leases.unbind(lease, key)
         if self._collector.is_enabled:
             self._collector.add(key, event, is_delete=True, prev=prev)
 
@@ -199,7 +214,7 @@ class KeyWriter(UncommittedReader):
         if leases_of(kvs):  # a fast test that avoids parsing each KeyValue
             for key, kv in zip(keys, kvs, strict=True):
                 if lease := lease_of(kv):
-                    self.leases.bind(lease, key, bound=False)
+                    self.leases.unbind(lease, key)
         if self._collector.is_enabled:
             for position, key in enumerate(keys):
                 self._collector.add(key, events[position], is_delete=True, prev=kvs[position])
@@ -249,4 +264,4 @@ class KeyWriter(UncommittedReader):
         self._has_big_delete = has_deleted_keys
         # A revoke without keys creates no revision, so use `latest_revision` and not the next one. The next revision
         # could attach keys to a new lease with the same ID, and those keys must stay visible.
-        self.ended = self.ended | {lease: self.latest_revision}
+        self.ended = self.ended | {lease: self.latest_revision}  # a copy, since the store shares the old dict

@@ -4,7 +4,8 @@
                    else None                    if it is in an interval that was cleared, or its lease was revoked
                    else the row in the database
 
-`latest` is the table with the current KeyValue of each key. The history is read from the store, without any changes.
+The stored table `latest` has the current KeyValue of each key, and `self.latest` has the uncommitted changes to it.
+The history is read from the store, without any changes.
 """
 
 from kvstore.common.key_ranges import contains
@@ -22,6 +23,8 @@ from kvstore.mvcc.store import MvccStore
 
 
 class UncommittedReader(Reader):
+    """Only reads. Its subclasses make the changes, and advance the revisions, the times and `request_changes`."""
+
     def __init__(self, store: MvccStore) -> None:
         self.store = store
         self.current_revision = store.current_revision  # as of the last finished request
@@ -59,6 +62,7 @@ class UncommittedReader(Reader):
 
         Large values are left until they are needed, because together they could take hundreds of megabytes.
         """
+        # While the store has revoked leases, their rows are deleted in the background, which outdates prefetched ones.
         if len(keys) > 1 and not self.store.ended:
             self._prefetched = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True))
         else:
@@ -69,15 +73,16 @@ class UncommittedReader(Reader):
             return None
 
         if key in self._prefetched:
-            kv = self._prefetched[key]
-            if kv is not None and kv[0] == LARGE:
-                kv = self._read_cached(key, event_row=kv)  # the row only points to the event with the value
+            row = self._prefetched[key]
+            points_to_event = row is not None and row[0] == LARGE  # a large KeyValue is stored only in its event
+            kv = self._read_cached(key, event_row=row) if points_to_event else row
         else:
             kv = self._read_cached(key, event_row=None)
 
-        if kv is None or not self.ended:
+        revoked_leases = self.ended
+        if kv is None or not revoked_leases:
             return kv
-        return None if hides(self.ended, kv) else kv
+        return None if hides(revoked_leases, kv) else kv
 
     def _read_cached(self, key: bytes, event_row: bytes | None) -> bytes | None:
         """Read a KeyValue from the database. Pass `event_row` if the row that holds it is already known."""

@@ -14,7 +14,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_delete
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.retention import NOTHING_DUE, due_revision
-from kvstore.mvcc.history.written_bytes import revision_bytes_before
+from kvstore.mvcc.history.written_bytes import revision_preceding
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.history_pb2 import HistoryBudget
@@ -46,7 +46,7 @@ def counter_horizon(store: MvccStore, limit: int) -> Horizon:
         return Horizon()
 
     # Start a little earlier, because a small limit leaves too few revisions after `prune_before`.
-    first_sampled = revision_bytes_before(store, prune_before, _EXTRA_SAMPLED_BYTES)
+    first_sampled = revision_preceding(store, prune_before, _EXTRA_SAMPLED_BYTES)
     samples = [_counter_key(event) for event in _sample_events(store, first_sampled)]
     counter_keys = [key for key in samples if key is not None]
     are_mostly_counters = len(counter_keys) > len(samples) / 2

@@ -11,7 +11,11 @@ key's value at F. The history consists of three kinds of rows:
 Prefixes may have their own maximum ages, so F differs by key. A *pass* takes a selection of keys from the revision
 `start` to `target`. It either *sweeps* all their versions, or visits only the keys that have events in between.
 
-The work runs in time slices. If a snapshot replaces the store's state, it restarts from that snapshot's progress.
+History is *pruned* once readers no longer see it, and *deleted* once its rows are gone. A `Horizon` has a revision for
+each key: `store.pruned` says how far it is pruned, and `DeletionProgress.deleted` how far it is deleted.
+
+A `Job` has the time slice, and raises StateReplaced if a snapshot replaces the store's state. The deletion then
+restarts from that snapshot's progress.
 """
 
 from contextlib import suppress
@@ -65,7 +69,8 @@ class Compactor:
     def _has_work(self) -> bool:
         if self._must_rebuild_versions:
             return True
-        return self._progress.deleted != self._store.pruned and not self._must_wait_for_lease_sweeper
+        is_deletion_behind = self._progress.deleted != self._store.pruned
+        return is_deletion_behind and not self._must_wait_for_lease_sweeper
 
     @property
     def _must_rebuild_versions(self) -> bool:
@@ -97,61 +102,62 @@ class Compactor:
         store = self._store
         job = Job(store)
         records = RecordPruner(store, job, self._progress, records_per_step=_EVENTS_PER_STEP)
-        for work in plan_passes(self._progress.deleted, store.pruned):
-            if store.feature_level >= schema.LEVEL_TRANSACTIONS:  # below this level, members compare these records
-                await records.prune(work.start, work.target)
+        for pass_ in plan_passes(self._progress.deleted, store.pruned):
+            # Below this level, the records are part of the hash that members compare, so all members must keep them.
+            if store.feature_level >= schema.LEVEL_TRANSACTIONS:
+                await records.prune(pass_.start, pass_.target)
 
-            changes = _ChangePruner(store, job, self._progress, work)
-            if _is_sweep_cheaper(job.engine, work):
+            changes = _ChangePruner(store, job, self._progress, pass_)
+            if _is_sweep_cheaper(job.engine, pass_):
                 await changes.sweep_all_keys()
             else:
                 await changes.visit_changed_keys()
-            await self._progress.finish_pass(job, work)
+            await self._progress.finish_pass(job, pass_)
 
 
 @final
 class _ChangePruner:
     """Deletes the events and versions of one pass."""
 
-    def __init__(self, store: MvccStore, job: Job, progress: DeletionProgress, work: Pass) -> None:
+    def __init__(self, store: MvccStore, job: Job, progress: DeletionProgress, pass_: Pass) -> None:
         self._store = store
         self._job = job
         self._progress = progress
-        self._work = work
+        self._pass = pass_
         self._batch = job.engine.batch()
 
     async def sweep_all_keys(self) -> None:
-        for low, high in self._work.key_ranges():
+        for low, high in self._pass.key_ranges():
             versions = self._job.engine.scan(*schema.version_rows(low, high))
             await self._prune_versions(versions)
         await self._write_batch()
 
     async def visit_changed_keys(self) -> None:
-        work = self._work
+        pass_ = self._pass
         finished_keys: set[bytes] = set()
-        events = self._store.scan(schema.event_from(work.start), schema.event_from(work.target + 1))
+        events = self._store.scan(schema.event_from(pass_.start), schema.event_from(pass_.target + 1))
         while rows := events.rows(_EVENTS_PER_STEP):
             if len(finished_keys) > _FINISHED_KEYS_MAX:
-                finished_keys.clear()
+                finished_keys.clear()  # bounds the memory; a second visit of a key is harmless
             for _, event in rows:
                 key = event_key(event)
-                if key in finished_keys or not work.includes(key) or _creates_key(event):
-                    continue
-                await self._prune_versions(self._versions_of(key))
-                finished_keys.add(key)
+                needs_visit = key not in finished_keys and pass_.includes(key) and not _creates_key(event)
+                if needs_visit:
+                    await self._prune_versions(self._versions_up_to_target(key))
+                    finished_keys.add(key)
 
             # The last revision may have more events, so it does not count as done yet.
             last_row, _ = rows[-1]
             last_revision, _ = schema.split_event(last_row)
-            await self._write_batch(completes=work.selection.capped(last_revision - 1))
+            await self._write_batch(done_horizon=pass_.selection.capped(last_revision - 1))
 
-    def _versions_of(self, key: bytes) -> Scan:
+    def _versions_up_to_target(self, key: bytes) -> Scan:
         # Bound the scan to this key's versions, or RocksDB might step over many deleted rows after them.
         end_row = schema.version_end(schema.version_prefix(key))
-        return self._store.scan(schema.version_from(key, self._work.target), end_row)
+        return self._store.scan(schema.version_from(key, self._pass.target), end_row)
 
     async def _prune_versions(self, versions: Scan) -> None:
-        pruner = VersionPruner(self._store, self._work.target)
+        pruner = VersionPruner(self._store, self._pass.target)
         while rows := versions.rows(_VERSIONS_PER_STEP):
             self._progress.deleted_changes += pruner.prune(self._batch, rows)
             if self._batch.size_in_bytes() >= _BATCH_BYTES:
@@ -159,19 +165,20 @@ class _ChangePruner:
             await self._job.budget.pause_if_spent()
         self._progress.deleted_changes += pruner.finish_key(self._batch)
 
-    async def _write_batch(self, completes: Horizon | None = None) -> None:
-        await self._progress.write(self._job, self._batch, completes)
+    async def _write_batch(self, done_horizon: Horizon | None = None) -> None:
+        """Write the deletions. `done_horizon` is the progress to save with them, if there is any."""
+        await self._progress.write(self._job, self._batch, done_horizon)
         self._batch = self._job.engine.batch()
 
 
-def _is_sweep_cheaper(engine: Engine, work: Pass) -> bool:
+def _is_sweep_cheaper(engine: Engine, pass_: Pass) -> bool:
     """Whether to scan the versions of all keys, instead of visiting the keys that the events name.
 
     Only changed keys have rows to delete. But a sweep needs no seek for each key and reads no values, so it wins if
     there are many changes. It also wins for topics: each has a pass of its own, which would read the same events again.
     """
-    has_only_topics = all(topic_prefix(low) for low, _ in work.key_ranges())
-    has_many_changes = engine.estimated_rows() < (work.target - work.start) * _SWEPT_ROWS_MAX
+    has_only_topics = all(topic_prefix(low) for low, _ in pass_.key_ranges())
+    has_many_changes = engine.estimated_rows() < (pass_.target - pass_.start) * _SWEPT_ROWS_MAX
     return has_only_topics or has_many_changes
 
 

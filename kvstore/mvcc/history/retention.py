@@ -15,8 +15,8 @@ from kvstore.mvcc.history.records import newest_at, time_of
 from kvstore.mvcc.history.written_bytes import (
     bytes_written_up_to,
     bytes_written_up_to_compaction,
-    revision_bytes_before,
-    revision_bytes_before_compaction,
+    revision_preceding,
+    revision_preceding_compaction,
 )
 from kvstore.mvcc.meta_rows import REVISION_EMPTY, REVISION_FIRST_CHANGE
 from kvstore.mvcc.store import MvccStore
@@ -59,13 +59,15 @@ def due_horizon(store: MvccStore, policy: HistoryBudget, now: int) -> Horizon:
     """Return the revision at which each key's history should begin, given the maximum age for its prefix."""
     default_age = policy.age_seconds if policy.HasField("age_seconds") else _UNLIMITED_AGE_SECONDS
     prefix_ages = {rule.prefix: rule.age_seconds for rule in policy.prefixes}
-    age_from_key = prefix_steps({b"": default_age} | prefix_ages)  # has the keys at which the maximum age changes
+    # For example, {"": 60, "logs/": 5} becomes {"": 60, "logs/": 5, "logs0": 60}: each age holds up to the next key.
+    age_by_first_key = prefix_steps({b"": default_age} | prefix_ages)
     cached_start_by_age = cache(_start_by_age)  # most ranges of keys have the same age and start
 
     new_starts = []
     age = default_age
-    for first_key in sorted({*age_from_key, *store.horizon.keys}):
-        age = age_from_key.get(first_key, age)
+    # A new range of keys begins wherever the maximum age or the current start of the history changes.
+    for first_key in sorted({*age_by_first_key, *store.horizon.keys}):
+        age = age_by_first_key.get(first_key, age)
         new_start = cached_start_by_age(store, age, store.horizon.at(first_key), now)
         new_starts.append((first_key, new_start))
     return Horizon.of(new_starts)
@@ -77,7 +79,7 @@ def _start_by_size(store: MvccStore, limit: int) -> int:
         return store.compact_revision
     if history_bytes(store) <= limit + tolerated_excess(limit):
         return store.first_revision
-    return revision_bytes_before_compaction(store, limit)
+    return revision_preceding_compaction(store, limit)
 
 
 def _start_by_age(store: MvccStore, max_age_seconds: int, history_start: int, now: int) -> int:
@@ -99,7 +101,7 @@ def _start_by_age(store: MvccStore, max_age_seconds: int, history_start: int, no
 
 
 def _prunes_anything(old_start: int, new_start: int) -> bool:
-    """Whether moving the history's start drops a revision. There is none before that of the empty store."""
+    """Whether moving the history's start drops a revision. REVISION_EMPTY is the first of all revisions."""
     return new_start > max(old_start, REVISION_EMPTY)
 
 
@@ -107,15 +109,15 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
     """Return `due`, moved back by `extra_bytes` of history. Slow subscriptions may delay pruning that far."""
     if not extra_bytes:
         return due
-    moved_back = {revision: revision_bytes_before(store, revision, extra_bytes) for revision in set(due.revisions)}
-    return Horizon.of((first_key, moved_back[revision]) for first_key, _, revision in due.ranges())
+    moved_back = {revision: revision_preceding(store, revision, extra_bytes) for revision in set(due.revisions)}
+    return Horizon.of((first_key, moved_back[revision]) for first_key, _end_key, revision in due.ranges())
 
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
     """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
     most_overdue = 0
-    for _, due_at, history_start in due.zip_steps(store.horizon):
-        overdue = bytes_written_up_to(store, due_at) - bytes_written_up_to(store, history_start)
+    for _first_key, due_start, history_start in due.zip_steps(store.horizon):
+        overdue = bytes_written_up_to(store, due_start) - bytes_written_up_to(store, history_start)
         most_overdue = max(most_overdue, overdue)
     return most_overdue
 

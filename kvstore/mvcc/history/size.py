@@ -1,7 +1,8 @@
 """The size of a history in which some keys are pruned further than others.
 
 A `Horizon` maps each key to the revision before which it is pruned. A *size mark* records the total bytes written up to
-a revision, once for every MARK_BYTES. Marks do not show what pruning has left, so the history has two sections:
+a revision, once for every MARK_BYTES. That total includes changes that were pruned later, so marks are of use only
+where nothing is pruned. The history thus has two sections:
 
     lowest revision of the horizon ....... highest revision of the horizon ....... compact revision
                  partly pruned: read from events             unpruned: taken from size marks
@@ -20,7 +21,7 @@ from kvstore.mvcc.history.written_bytes import (
     bytes_written_up_to,
     bytes_written_up_to_compaction,
     first_revision_reaching,
-    revision_bytes_before_compaction,
+    revision_preceding_compaction,
 )
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.slices import Budget
@@ -69,7 +70,7 @@ class _Tally:
         if self._belongs_to_last(end, size):
             last = self.measurements[-1]
             self.measurements[-1] = _Measurement(last.first, end, last.size + size)
-        elif end > self.covered_until:
+        elif end > self.covered_until:  # an empty run of revisions needs no measurement
             self.measurements.append(_Measurement(self.covered_until, end, size))
         self.covered_until = end
 
@@ -97,16 +98,12 @@ class HistorySize:
 
     def _unpruned_bytes(self) -> int:
         """Return the size of the revisions in which no key is pruned, from the size marks (live.py)."""
-        store = self._store
         last_pruned_revision = self._horizon.highest() - 1
-        bytes_up_to_pruned = bytes_written_up_to(store, last_pruned_revision)
-
-        # Start at the next mark, which is the first with a larger total, so that no pruned change is included.
-        next_mark_revision = first_revision_reaching(store, bytes_up_to_pruned + 1, store.compact_revision)
-        bytes_up_to_next_mark = bytes_written_up_to(store, next_mark_revision)
-        if bytes_up_to_next_mark <= bytes_up_to_pruned:
-            return 0  # there is no such mark
-        return max(bytes_written_up_to_compaction(store) - bytes_up_to_next_mark, 0)
+        # Start at the next mark, so that no pruned change is included.
+        start_total = _total_of_next_mark(self._store, last_pruned_revision)
+        if start_total is None:
+            return 0
+        return max(bytes_written_up_to_compaction(self._store) - start_total, 0)
 
     async def measure(self, horizon: Horizon) -> None:
         """Measure the revisions in which `horizon` prunes only some keys.
@@ -122,19 +119,20 @@ class HistorySize:
             await budget.pause_if_spent()
             is_outdated = any(cached.overlaps(*interval) for interval in changed_intervals)
             if not is_outdated:
-                await self._read_into(tally, horizon, tally.covered_until, cached.first, budget)
+                await self._read_into(tally, horizon, cached.first, budget)
                 tally.extend_to(cached.end, cached.size)
 
         await budget.pause_if_spent()
         first_unpruned = horizon.highest()
-        await self._read_into(tally, horizon, tally.covered_until, first_unpruned, budget)
+        await self._read_into(tally, horizon, first_unpruned, budget)
         tally.extend_to(first_unpruned, size=0)  # the revisions after the last retained change have been read too
 
         self._horizon = horizon
         self._measurements = tally.measurements
 
-    async def _read_into(self, tally: _Tally, horizon: Horizon, first: int, end: int, budget: Budget) -> None:
-        async for revision, size in retained_change_sizes(self._store, horizon, first, end, budget):
+    async def _read_into(self, tally: _Tally, horizon: Horizon, end: int, budget: Budget) -> None:
+        """Extend the tally with the retained changes before the revision `end`."""
+        async for revision, size in retained_change_sizes(self._store, horizon, tally.covered_until, end, budget):
             tally.extend_to(revision + 1, size)
 
     def due_revision(self, limit: int) -> int:
@@ -149,7 +147,15 @@ class HistorySize:
             if excess <= 0:
                 return measurement.end
         # Dropping all partly pruned revisions is not enough, so keep only the last `limit` bytes that were written.
-        return revision_bytes_before_compaction(store, limit)
+        return revision_preceding_compaction(store, limit)
+
+
+def _total_of_next_mark(store: MvccStore, revision: int) -> int | None:
+    """Return the total of the first size mark after `revision`, or None if there is none up to the compact revision."""
+    total = bytes_written_up_to(store, revision)
+    mark_revision = first_revision_reaching(store, total + 1, store.compact_revision)  # totals grow only at marks
+    next_total = bytes_written_up_to(store, mark_revision)
+    return next_total if next_total > total else None
 
 
 def _changed_intervals(old: Horizon, new: Horizon) -> set[tuple[int, int]]:

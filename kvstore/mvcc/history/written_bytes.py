@@ -33,11 +33,11 @@ def first_revision_reaching(store: MvccStore, written: int, last: int) -> int:
     return history_start + bisect_left(range(history_start, last), written, key=partial(bytes_written_up_to, store))
 
 
-def revision_bytes_before(store: MvccStore, revision: int, size: int) -> int:
+def revision_preceding(store: MvccStore, revision: int, size: int) -> int:
     """Return the retained revision that lies about `size` bytes of writes before `revision`."""
     return first_revision_reaching(store, bytes_written_up_to(store, revision) - size, revision)
 
 
-def revision_bytes_before_compaction(store: MvccStore, size: int) -> int:
+def revision_preceding_compaction(store: MvccStore, size: int) -> int:
     """Return the retained revision that lies about `size` bytes of writes before the compact revision."""
     return first_revision_reaching(store, bytes_written_up_to_compaction(store) - size, store.compact_revision)

@@ -3,8 +3,9 @@
 For each key that ever existed in the range, it finds the newest change at or before the revision. If that is a put, the
 key existed then, and the put's event has its KeyValue.
 
-A Source works in short steps: `kvs` returns the next KeyValues, and `count` only counts them. A step sets `wasted_rows`
-to the extra rows that the request is charged for, and sets `ended` if it is the last.
+A Source works in short steps: `kvs` returns the next KeyValues, and `count` only counts them. It reports through
+attributes of the base class. `ended` is set by the last step. `wasted_rows` is what a step has read besides the
+KeyValues, here all rows of the index. They are charged against the number of keys that a txn may examine.
 """
 
 from typing import Final, final
@@ -28,7 +29,7 @@ class IndexSource(Source):
         self._versions = Versions(reader, low, high, oldest=revision, newest=revision)
         self._found_puts: list[Version] = []  # versions that were found but not yet returned
         self._returned_count = 0
-        self.reads_versions = True
+        self.reads_versions = True  # tells the caller which rows to prefetch
         self.low = low  # the keys before this one have been returned or counted
 
     @property
@@ -36,7 +37,8 @@ class IndexSource(Source):
         """How much more the scan has cost so far than looking up only the returned keys would have."""
         return max(self._versions.cost - SEEK_COST * self._returned_count, 0)
 
-    def _find_puts_if_none(self) -> None:
+    def _begin_step(self) -> None:
+        """Read more of the index if no puts are left over, and set this step's charge."""
         self.wasted_rows = 0
         if not self._found_puts:
             versions = self._versions.next()
@@ -51,7 +53,7 @@ class IndexSource(Source):
         self.ended = not self._found_puts and self._versions.done
 
     def kvs(self, limit: int) -> list[bytes]:
-        self._find_puts_if_none()
+        self._begin_step()
         kvs: list[bytes] = []
         size = 0
         for version in self._found_puts[:limit]:
@@ -64,7 +66,8 @@ class IndexSource(Source):
         return kvs
 
     def count(self, limit: int) -> int:
-        self._find_puts_if_none()
+        """Count all puts that this step finds. `limit` is not needed, since `Versions` keeps its steps short."""
+        self._begin_step()
         counted = len(self._found_puts)
         self._consume(counted)
         return counted

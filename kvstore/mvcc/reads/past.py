@@ -12,6 +12,9 @@ index is far cheaper.
 So _AdaptiveSource begins with the index. Whatever that scan wastes on rows that it does not return, it also spends on
 reading the events. Once it has all events, it switches to rewinding. Costs are counted in rows scanned.
 
+If the changed keys need too much memory, ChangedKeys lowers its `high`. The keys up to there are one *part* of the
+range, and the next part begins with the index again.
+
 A Source works in short steps: `kvs` returns the next KeyValues, and `count` only counts them. A step sets `wasted_rows`
 to the extra rows that the request is charged for, and sets `ended` if it is the last.
 """
@@ -32,16 +35,19 @@ _EVENTS_MAX: Final = 256
 
 
 def scan_at_revision(reader: Reader, low: bytes, high: bytes | None, revision: int, may_rewind: bool = True) -> Source:
-    """Return the keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
+    """Return the keys of [low, high) at `revision`, which must be readable; 0 is the newest.
+
+    may_rewind: False forces the index, whose cost is the same for every kind of reader.
+    """
     if revision <= 0 or revision == reader.latest_revision:
         return Latest(reader, low, high)
     is_single_key = high == low + b"\0"
-    if may_rewind and not is_single_key and _can_count_without_values(reader, low, high):
+    if may_rewind and not is_single_key and _can_rewind(reader, low, high):
         return _AdaptiveSource(reader, low, high, revision)
     return IndexSource(reader, low, high, revision)
 
 
-def _can_count_without_values(reader: Reader, low: bytes, high: bytes | None) -> bool:
+def _can_rewind(reader: Reader, low: bytes, high: bytes | None) -> bool:
     """Whether the stored rows are exactly the live keys, with no uncommitted changes and no keys of revoked leases."""
     return isinstance(reader, ReadView) and not reader.may_have_stale_rows(low, high)
 
@@ -78,6 +84,7 @@ class _AdaptiveSource(Source):
         return isinstance(self._active_source, RewindingSource)
 
     def _allowed_event_cost(self) -> int:
+        """Return what reading events may cost in total. `excess_cost` is all that the index scan has wasted so far."""
         return HEAD_START + self._index_source.excess_cost
 
     def _should_read_events(self) -> bool:
@@ -89,14 +96,18 @@ class _AdaptiveSource(Source):
         if self._is_rewinding:
             return False
         least_total_cost = self._reader.latest_revision - self._revision  # one event for each revision
-        return self._allowed_event_cost() > max(self._changes.cost, least_total_cost)
+        allowance = self._allowed_event_cost()
+        could_cover_all_events = allowance > least_total_cost
+        has_allowance_left = allowance > self._changes.cost
+        return could_cover_all_events and has_allowance_left
 
     def _read_events(self) -> None:
         """Spend this step on events. After the last event, switch to rewinding."""
         changes = self._changes
         changes.read_events(min(self._allowed_event_cost() - changes.cost, _EVENTS_MAX))
         if changes.is_complete:
-            self._active_source = RewindingSource(self._reader, self._live_scan, self._index_source.low, changes)
+            first_unread_key = self._index_source.low
+            self._active_source = RewindingSource(self._reader, self._live_scan, first_unread_key, changes)
             self.reads_versions = False
         self.wasted_rows = 0
 
@@ -122,8 +133,9 @@ class _AdaptiveSource(Source):
         if not self._active_source.ended:
             return
         # The index reads to the end of the range, whereas rewinding stops at the end of the part.
-        reached = self._changes.high if self._is_rewinding else self._high
-        if reached is None or reached == self._high:
+        part_end = self._changes.high if self._is_rewinding else self._high
+        if part_end is None or part_end == self._high:  # None means that there is no upper bound
             self.ended = True
         else:
-            self._begin_part(max(reached, self._index_source.low))  # IndexSource may have got beyond this part
+            first_unread_key = self._index_source.low  # the index scan may have got beyond this part
+            self._begin_part(max(part_end, first_unread_key))

@@ -9,7 +9,8 @@ a view.
 
 In a request, a `revision` of 0 means the newest, a `limit` of 0 means no limit, and an empty `range_end` means one key.
 A `Source` yields the keys in short steps. A `Meter` limits the keys examined and the memory of the response. A `Budget`
-is a time slice: once it is spent, the work pauses so that the event loop can run.
+is a time slice: once it is spent, the work pauses so that the event loop can run. A source's `wasted_rows` and
+`counted_bytes` are what its last step has read without returning it.
 """
 
 from typing import Final, final
@@ -34,7 +35,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest
 
 __all__ = ["check_revision", "count_keys", "count_rest", "range_", "range_point", "range_small", "response_parts"]
 
-_CHUNK: Final = 256
+_CHUNK: Final = 256  # keys per step
 _TRIM_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
 _TRIM_PAGES: Final = 2  # but only if it holds more than this many times the keys that it needs
 _SORTED_KEY_COST: Final = 2  # a key that is sorted is examined a second time
@@ -54,13 +55,16 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     check_revision(reader, request.revision)
     budget = reader.budget()
     # A txn has an allowance of keys to examine. Its ranges must cost the same in its dry run as when it is applied.
+    # So it takes no shortcuts, such as reading from the end of the range, which work only on a view.
     opener = RangeOpener(reader, request, budget, may_take_shortcuts=not meter.has_allowance)
-    source, known_count = await opener.open()
-    return await _RangeRead(reader, request, source, meter, budget).run(known_count)
+    source, cached_count = await opener.open()
+    return await _RangeRead(reader, request, source, meter, budget).run(cached_count)
 
 
 @final
 class _RangeRead:
+    """One range request, from its open source to its result."""
+
     def __init__(self, reader: Reader, request: RangeRequest, source: Source, meter: Meter, budget: Budget) -> None:
         self._reader = reader
         self._request = request
@@ -72,23 +76,25 @@ class _RangeRead:
         self._keys_read = 0
         self._bytes_since_trim = 0
 
-    async def run(self, known_count: int | None) -> RangeResult:
+    async def run(self, cached_count: int | None) -> RangeResult:
+        """`cached_count` is the number of keys in the whole interval, or None if they have to be counted."""
         request = self._request
         if not request.count_only:
             await self._read_kvs()
-        count = await self._total_count(known_count)
+        count = await self._total_count(cached_count)
 
+        has_next_page = self._fetch_max is not None and len(self._kvs) == self._fetch_max
         if needs_sort(request):
             await self._sort_and_truncate()
-        elif len(self._kvs) == self._fetch_max:
+        elif has_next_page:
             self._cache_count_for_next_page(count)
 
-        more = 0 < request.limit < len(self._kvs)
-        if more:
+        exceeds_limit = 0 < request.limit < len(self._kvs)
+        if exceeds_limit:
             del self._kvs[request.limit :]
         if request.keys_only and request.sort_target == RangeRequest.VALUE:  # the sort needed the values until now
             await self._drop_values()
-        return RangeResult(self._kvs, count, more)
+        return RangeResult(self._kvs, count, exceeds_limit)
 
     async def _read_kvs(self) -> None:
         source = self._source
@@ -122,6 +128,7 @@ class _RangeRead:
         """Free the memory of the KeyValues that can no longer be within the limit, if there are many."""
         limit = self._request.limit
         if limit > 0 and len(self._kvs) > _TRIM_PAGES * (limit + 1):
+            # Refund the memory of all KeyValues, and then charge for those that remain.
             self._meter.discard(self._kvs)
             await self._sort_and_truncate()
             self._meter.keep(self._kvs)
@@ -131,23 +138,25 @@ class _RangeRead:
         """Sort the KeyValues, and keep at most one beyond the limit."""
         self._kvs = await sorted_kvs(self._kvs, self._request, self._budget)
 
-    async def _total_count(self, known_count: int | None) -> int:
-        if known_count is None:
+    async def _total_count(self, cached_count: int | None) -> int:
+        if cached_count is None:
             unread = await count_rest(self._source, self._meter, self._budget)
             return self._keys_read + unread
         # Charge for the unread keys too. The same range within a write has no cached count and must scan them, and both
         # should cost the same.
-        self._meter.examine(max(0, known_count - self._keys_read), size=0)
-        return known_count
+        self._meter.examine(max(0, cached_count - self._keys_read), size=0)
+        return cached_count
 
     def _cache_count_for_next_page(self, count: int) -> None:
         """Remember how many keys follow this page. `_kvs` ends with the first of them."""
         reader = self._reader
         request = self._request
         # The next page will name a revision, and so will include the expired keys that `Unexpired` leaves out.
-        if isinstance(self._source, Unexpired) or not isinstance(reader, ReadView):
+        if isinstance(self._source, Unexpired):
             return
-        revision = request.revision if request.revision > 0 else reader.latest_revision
+        if not isinstance(reader, ReadView):  # only views use this cache
+            return
+        revision = request.revision if request.revision > 0 else reader.current_revision
         _, high = range_bounds(request.key, request.range_end)
         last_key = key_of(self._kvs[-2])
         next_key = key_of(self._kvs[-1])

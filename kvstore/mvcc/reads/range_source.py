@@ -5,6 +5,8 @@ A response always has the total count. If only a page of keys is read, counting 
     at the newest revision    the count comes from the store's cache, which is filled here if necessary
     at a past revision        the count is known if the request continues a listing whose last page was served here
 
+A page in descending key order needs only the range's *last keys*, so its source can start near the end.
+
 A `Budget` is a time slice: once it is spent, the work pauses so that the event loop can run.
 """
 
@@ -20,13 +22,16 @@ from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.view import ReadView
 from kvstore.pb.rpc_pb2 import RangeRequest
 
-_CHUNK: Final = 256
+_CHUNK: Final = 256  # keys per step
 
 
 @final
 class RangeOpener:
     def __init__(self, reader: Reader, request: RangeRequest, budget: Budget, may_take_shortcuts: bool) -> None:
-        """`may_take_shortcuts` allows ways of reading whose cost depends on the kind of reader."""
+        """`may_take_shortcuts` allows reading only the last keys, and deriving a past revision from the live keys.
+
+        Both work only on a view. A txn forbids them, since it must cost the same on a view as when it is applied.
+        """
         self._reader = reader
         self._request = request
         self._budget = budget
@@ -41,12 +46,16 @@ class RangeOpener:
         source = scan_at_revision(reader, self._low, self._high, revision, self._may_take_shortcuts)
 
         # Keys that have expired but are not deleted yet are left out, unless the request names a revision.
-        expired_count = 0 if revision > 0 else reader.count_expired(self._low, self._high)
-        if expired_count is None:  # there are too many to count
+        names_revision = revision > 0
+        expired_count = 0 if names_revision else reader.count_expired(self._low, self._high)
+        if expired_count is None:  # too many keys have expired to correct a cached count for them
             return Unexpired(source, reader), self._count_from_previous_page()
-        if revision > 0 and revision != reader.latest_revision:
+
+        is_past = names_revision and revision != reader.latest_revision
+        if is_past:
             return source, self._count_from_previous_page()
 
+        # The newest revision. Only with a known count can the source skip to the last keys.
         count = await self._count_stored_keys()
         if count is not None:
             count -= expired_count
@@ -60,7 +69,7 @@ class RangeOpener:
 
     def _count_from_previous_page(self) -> int | None:
         reader = self._reader
-        if not isinstance(reader, ReadView):
+        if not isinstance(reader, ReadView):  # only views remember where pages have ended
             return None
         return reader.page_counts.count(self._request.revision, self._low, self._high)
 

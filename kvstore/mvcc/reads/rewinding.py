@@ -71,7 +71,10 @@ class ChangedKeys:
         is_first_change = key not in self.existed_then and key not in self.exist_now
         if is_first_change:
             self.size += len(key) + _KEY_OVERHEAD_BYTES
-            if is_delete(event) or KeyValue.FromString(event_kv(event)).create_revision <= self.revision:
+            existed_at_revision = (
+                is_delete(event) or KeyValue.FromString(event_kv(event)).create_revision <= self.revision
+            )
+            if existed_at_revision:
                 self.existed_then.add(key)
 
         if not is_delete(event):
@@ -84,11 +87,15 @@ class ChangedKeys:
 
 @final
 class RewindingSource(Source):
-    """The keys from `low` to `changes.high`, as of `changes.revision`."""
+    """The keys from `low` to `changes.high`, as of `changes.revision`.
+
+    Call `kvs` for the keys that are needed, and only then `count` for the rest. Counting rewinds nothing. In the
+    example above, it counts 3 live keys, subtracts the 2 of `exist_now`, and adds the 2 of `existed_then`.
+    """
 
     def __init__(self, reader: Reader, live_scan: Scan, low: bytes, changes: ChangedKeys) -> None:
         self._reader = reader
-        self._low = low  # the keys before this one have been rewound
+        self._next_key = low  # the keys before this one have been rewound
         self._changes = changes
         self._scan = live_scan
         self._scan.narrow(*schema.latest_rows(low, changes.high))
@@ -108,26 +115,29 @@ class RewindingSource(Source):
         return kvs
 
     def _rewind_next_rows(self, limit: int) -> None:
+        """Advance over the next live rows, and fill `_rewound` with the rows that this stretch had at the revision."""
         live_rows = self._scan.rows(limit)
         if live_rows:
             last_row, _ = live_rows[-1]
-            self._low = last_row.removeprefix(schema.LATEST) + b"\0"
+            self._next_key = last_row.removeprefix(schema.LATEST) + b"\0"
 
         kvs_by_row: dict[bytes, bytes | None] = dict(live_rows)
-        undo_count = len(self._keys_to_undo) if self._scan.done else bisect_left(self._keys_to_undo, self._low)
+        # Undo the changed keys that the scan has passed. At its end, these include those after the last live key.
+        undo_count = len(self._keys_to_undo) if self._scan.done else bisect_left(self._keys_to_undo, self._next_key)
         for key in self._keys_to_undo[:undo_count]:
             row = schema.LATEST + key
             if row in kvs_by_row:
                 del kvs_by_row[row]
                 self.wasted_rows += 1
             if key in self._changes.existed_then:
-                kvs_by_row[row] = None
+                kvs_by_row[row] = None  # its past value has yet to be read
         del self._keys_to_undo[:undo_count]
         self._rewound = sorted(kvs_by_row.items())
 
     def _take_rewound(self, limit: int) -> list[bytes]:
         """Consume rewound rows and return their KeyValues. Stop early if that takes too many past values."""
-        kvs: list[bytes | None] = []
+        kvs: list[bytes] = []
+        pruned_count = 0
         past_count = 0
         past_bytes = 0
         for row, unchanged_kv in self._rewound[:limit]:
@@ -137,18 +147,21 @@ class RewindingSource(Source):
             if past_bytes >= CHUNK_BYTES or past_count == _PAST_VALUES_MAX:
                 break
             past_kv = kv_at(self._reader, row.removeprefix(schema.LATEST), self._changes.revision)
-            kvs.append(past_kv)
             past_count += 1
-            past_bytes += len(past_kv or b"")
-        del self._rewound[: len(kvs)]
-        return [kv for kv in kvs if kv is not None]  # a topic's limits may have pruned a past value
+            if past_kv is None:  # a topic's limits have pruned the value
+                pruned_count += 1
+            else:
+                kvs.append(past_kv)
+                past_bytes += len(past_kv)
+        del self._rewound[: len(kvs) + pruned_count]
+        return kvs
 
     def count(self, limit: int) -> int:
         """Count the remaining live keys. The last step corrects the sum to the number of keys at the revision."""
         self.wasted_rows = 0
         if not self._is_counting:
             self._is_counting = True
-            cached_count = self._reader.count_latest(self._low, self._changes.high)
+            cached_count = self._reader.count_latest(self._next_key, self._changes.high)
             if cached_count is not None:
                 return self._finish_count(cached_count)
 

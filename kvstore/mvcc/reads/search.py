@@ -10,6 +10,13 @@ spends one step on the index, and then looks up just those two events.
 
 A *position* is an event's revision and sub-revision as one number, and a `Span` is a range of positions. A VersionHeap
 reads the index, and yields its positions in order. Costs are counted in rows scanned, and a seek costs SEEK_COST.
+
+A span is [first, end) in either direction, and its `last` is the position that is read last. The heap has these states:
+
+    absent        steps read the log, until they have earned credit for the index
+    being built   steps visit keys while there is credit, and otherwise read the log
+    ready         steps look up the events at the heap's positions
+    used up       it is dropped; if a lack of memory had shortened its span, the rest is searched afresh
 """
 
 from typing import Final, final
@@ -27,6 +34,7 @@ StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-r
 # The minimum and the maximum number of rows that one step scans.
 ROWS_MIN: Final = 8
 ROWS_MAX: Final = 256
+_FIRST_STEP_FACTOR: Final = 4  # steps through the log begin at this multiple of ROWS_MIN, and then double
 _SEARCH_BYTES: Final = 1000  # the memory of a search without a heap
 _FETCHED_MAX: Final = 16  # events that are looked up in one step
 _FETCHED_BYTES_MAX: Final = 256 << 10
@@ -49,7 +57,7 @@ class EventSearch:
         # The cost that may still be spent on reading the index. It grows whenever the search reads events of keys
         # outside its range from the log.
         self._index_credit = 0
-        self._step_rows = min(4 * ROWS_MIN, ROWS_MAX)
+        self._step_rows = min(_FIRST_STEP_FACTOR * ROWS_MIN, ROWS_MAX)
 
     @property
     def done(self) -> bool:
@@ -81,7 +89,8 @@ class EventSearch:
     def step(self, reader: EngineReader) -> list[StoredEvent]:
         """Return the next events. An empty result does not mean `done`."""
         # After an upgrade from an old release, the index lacks the oldest retained revisions until it is rebuilt.
-        oldest_needed_revision = max(self.first_revision, reader.first_revision)
+        oldest_retained_revision = reader.first_revision
+        oldest_needed_revision = max(self.first_revision, oldest_retained_revision)
         if oldest_needed_revision < reader.indexed_revision:
             self._heap = None
             return self._read_log(reader)
@@ -114,7 +123,8 @@ class EventSearch:
             return rows
         events: list[StoredEvent] = []
         for row, event in rows:
-            if self._common_prefix in event and contains(self._low, self._high, event_key(event)):
+            may_match = self._common_prefix in event  # a substring test is cheaper than parsing the event
+            if may_match and contains(self._low, self._high, event_key(event)):
                 events.append((row, event))
         # A ready index would have read only the matching events, with one seek for each.
         self._index_credit += cost_of(rows) - cost_of(events) - SEEK_COST * len(events)
@@ -164,7 +174,8 @@ class EventSearch:
 
 def _shared_key_prefix(low: bytes, high: bytes | None) -> bytes:
     """Return a substring common to all keys of [low, high). Events without it can be skipped without parsing."""
-    is_prefix = low.strip(b"\xff") and high == schema.after(low)  # `after` is undefined for a key of only ff bytes
+    has_successor = low.strip(b"\xff") != b""  # `after` is undefined for a key of only ff bytes
+    is_prefix = has_successor and high == schema.after(low)
     is_single_key = high == low + b"\0"
     if is_prefix or is_single_key:
         return low

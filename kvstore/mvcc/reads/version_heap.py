@@ -1,7 +1,8 @@
-"""VersionHeap: finds the changes of a range of keys in the index by key, and sorts them into the order of time.
+"""VersionHeap: finds the changes of a range of keys in the index `versions`, and sorts them into the order of time.
 
 A row of that index is a key's *prefix* followed by the *position* of one change, which is its place in the history.
-A key's newest change comes first. A `Span` is a range of positions, and the direction in which to read them.
+A key's newest change comes first, as in (a, 20), (a, 8), (a, 3), (b, 5).
+A `Span` is a range of positions, and the direction in which to read them.
 
 `visit_keys` fills the heap until it `is_ready`, and then `pop` empties it. A key with many versions does not get all of
 them onto the heap. If it changed at the positions 3, 8, 20 and so on, only 3 is pushed. Popping that position *refills*
@@ -46,8 +47,13 @@ class VersionHeap:
         self.is_ready = scan.done
 
         if not scan.done:
+            # The scan may have stopped amid the last key's versions, so visit that key separately, and resume after it.
             rows, last_key_rows = _split_off_last_key(rows)
-            cost += self._visit_by_seeking(reader, newest_row=last_key_rows[0])
+            newest_row = last_key_rows[0]
+            prefix = _prefix_of(newest_row)
+            self._next_row = schema.version_end(prefix)
+            cost += self._visit_by_seeking(reader, prefix, newest_row)
+
             # Take longer steps where keys have few versions, since fewer of the scanned rows are then discarded.
             complete_keys = len({_prefix_of(row) for row in rows})
             self._step_rows = min(self._rows_min * (complete_keys + 1), self._rows_max)
@@ -75,14 +81,12 @@ class VersionHeap:
     def put_back(self, positions: list[int]) -> None:
         """Move a forward span back, so that `pop` returns these positions again."""
         self.span = Span(positions[0], self.span.end, backwards=False)
-        if self.is_ready:  # otherwise nothing has been popped yet
+        if self.is_ready:  # until then, the caller finds positions in the log, and pops none from this heap
             for position in positions:
                 self._push(position)
 
-    def _visit_by_seeking(self, reader: EngineReader, newest_row: bytes) -> int:
+    def _visit_by_seeking(self, reader: EngineReader, prefix: bytes, newest_row: bytes) -> int:
         """Visit a key that may have any number of versions: push only the first within the span. Returns the cost."""
-        prefix = _prefix_of(newest_row)
-        self._next_row = schema.version_end(prefix)
         if position_of_version(newest_row) < self.span.first:
             return 0  # all of the key's versions are too old
         self._push_versions_of_key(reader, prefix, self.span, count=1)

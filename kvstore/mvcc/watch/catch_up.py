@@ -5,6 +5,10 @@ memory, and older ones from the store. A watcher that lacks nothing more becomes
 
 All responses of a member share a memory budget, `store.responses`, in which a `Meter` reserves room. If a slice finds
 no room, its stream is *starved*, and is skipped until there is some.
+
+A watcher behind the compact revision is cancelled, as in etcd, although its events are still stored. Otherwise, a
+client that lists keys and then watches could see events that are older than its list. The exception is a watcher that
+has missed nothing: `_may_pass_compaction` allows the read, and `_deliver` checks that it has found no compacted event.
 """
 
 from typing import Final, final
@@ -37,12 +41,12 @@ class CatchUp:
 
     async def run_round(self) -> bool:
         """Send one slice to each unsynced watcher whose stream has room. Returns True if more can be sent."""
-        budget = self._store.budget()
+        time_budget = self._store.budget()
         for watcher in list(self._registry.unsynced):
-            if not watcher.removed and not watcher.synced and self._has_room(watcher.stream):
+            if not watcher.removed and not watcher.synced and self._can_send_to(watcher.stream):
                 await self._send_next_slice(watcher)
-                await budget.pause_if_spent()
-        return any(self._has_room(watcher.stream) for watcher in self._registry.unsynced)
+                await time_budget.pause_if_spent()
+        return any(self._can_send_to(watcher.stream) for watcher in self._registry.unsynced)
 
     def resume_starved(self) -> None:
         """Resume as many starved streams as the free memory allows."""
@@ -52,18 +56,17 @@ class CatchUp:
                 promised_bytes += size
                 del self.starved[stream]
 
-    def _has_room(self, stream: StreamState) -> bool:
+    def _can_send_to(self, stream: StreamState) -> bool:
         return stream not in self.starved and stream.has_room_to_catch_up
 
     async def _send_next_slice(self, watcher: Watcher) -> None:
         """Send an unsynced watcher its next slice of events. If that fails, postpone or cancel the watcher."""
-        # Compacted events are still stored, but cancel a compacted watch anyway, as etcd does. Otherwise, a client that
-        # lists keys and then watches could see events that are older than its list.
         compact_revision = self._store.compact_revision
         if watcher.next_revision < compact_revision and not self._may_pass_compaction(watcher):
             self._registry.cancel_compacted(watcher)
             return
 
+        # The read may pause, and the client may remove the watcher meanwhile.
         meter = Meter(self._store.responses)
         try:
             missed = await self._read_slice(watcher, meter)
@@ -72,7 +75,7 @@ class CatchUp:
                 self._wait_for_memory_or_cancel(watcher, error, meter.size)
             return
         finally:
-            meter.release()
+            meter.release()  # the reservation covers only the read, and nothing pauses from here to the delivery
         if not watcher.removed:
             self._deliver(watcher, missed, compact_revision)
 

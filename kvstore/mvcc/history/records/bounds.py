@@ -6,10 +6,15 @@ It may begin after revision 1 because it was pruned, or because the cluster was 
     reader.horizon.highest(low, high)   a read of these keys fails before it; a prefix may have a shorter retention
     reader.pruned.highest(low, high)    changes of these keys may be missing before it, also through a topic's limits
 
-`compact_revision` limits only etcd's API. The history usually goes back further.
+For example, all keys are pruned before revision 10, and those under "logs/" before 40. A topic has dropped its messages
+before 70. Then `first_revision` is 10. For "logs/", both other bounds are 40. For the topic, they are 10 and 70.
+
+The history usually goes back beyond `compact_revision`, except in a snapshot file, which lacks the compacted states.
+A *record* has the time and the authors of a run of revisions. One record covers all revisions of a snapshot file.
 """
 
 from datetime import UTC, datetime
+from typing import Final
 
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history.records.lookup import (
@@ -23,6 +28,8 @@ from kvstore.mvcc.history.records.lookup import (
 from kvstore.mvcc.meta_rows import REVISION_EMPTY
 from kvstore.mvcc.store import EngineReader
 
+_SECOND_NS: Final = 10**9
+
 
 def first_known(reader: EngineReader) -> int:
     """Return the revision from which the history is complete. It is 1 unless the store was restored or pruned."""
@@ -30,7 +37,7 @@ def first_known(reader: EngineReader) -> int:
     if stored is not None:
         last_revision, record = stored
         if is_from_snapshot_file(record):
-            return last_revision
+            return last_revision  # the file may lack changes before its last revision
     return max(reader.first_revision, REVISION_EMPTY)
 
 
@@ -57,7 +64,8 @@ def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | 
         raise pruned_error(reader, f"revision {revision}", oldest_retained)
     complete_from = first_known(reader)
     # A snapshot file has the state at each revision from its compact revision on, but at no earlier one.
-    if revision < min(complete_from, reader.compact_revision):
+    oldest_state = min(complete_from, reader.compact_revision)
+    if revision < oldest_state:
         raise snapshot_file_error(complete_from, f"revision {revision} is older")
 
 
@@ -65,7 +73,8 @@ def pruned_error(reader: EngineReader, requested: str, start: int = 0) -> KvErro
     """Return the error for a pruned revision or time. `start` is where the history of the requested keys begins."""
     start = max(start, reader.first_revision)
     subject = "the history" if start == reader.first_revision else "the history of some of these keys"
-    made_at = shown_time(time_of(reader, start) + 999_999_999)  # round up, so that a query for the time shown succeeds
+    rounded_up = time_of(reader, start) + _SECOND_NS - 1  # so that a query for the second shown succeeds
+    made_at = shown_time(rounded_up)
     return KvError(
         Code.OUT_OF_RANGE, f"{subject} begins at revision {start}, made {made_at}: {requested} has been pruned"
     )
@@ -80,4 +89,4 @@ def snapshot_file_error(snapshot_revision: int, problem: str) -> KvError:
 def shown_time(time: int) -> str:
     if time == UNKNOWN_TIME:
         return "at an unknown time"
-    return f"{datetime.fromtimestamp(time // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{datetime.fromtimestamp(time // _SECOND_NS, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -7,6 +7,9 @@ For example, the history is pruned before revision 5, which was made at 10:00. R
     10:05    5            5              6
     10:10    6            6              6
     10:15    6            6              7
+
+The history begins at `first_known`. That is `store.first_revision` after pruning, or the last revision of the snapshot
+file from which the cluster was restored. The revisions of such a file have no times.
 """
 
 from bisect import bisect_right
@@ -18,7 +21,7 @@ from kvstore.mvcc.store import MvccStore
 
 
 def newest_at(store: MvccStore, time: int) -> int:
-    """Return the newest revision that was made at or before this time, or else the first known revision."""
+    """Return the newest revision that was made at or before this time, clamped to the first known revision."""
     oldest = first_known(store)
     newest = store.current_revision
     if time >= last_time(store):
@@ -33,14 +36,16 @@ def revision_at(store: MvccStore, time: int) -> int:
     Raises KvError if that revision is pruned, or predates the snapshot file that the cluster was restored from.
     """
     revision = newest_at(store, time)
+    # If this is the first known revision, `newest_at` may have clamped an earlier time to it.
     may_precede_history = revision > REVISION_EMPTY and revision == first_known(store)
     if not may_precede_history:
         return revision
 
-    history_began = time_or_last_time(store, revision)
+    history_began = time_or_last_time(store, revision)  # for a snapshot file, the time of the newest log entry
     if time >= history_began:
         return revision
-    if revision == store.first_revision:
+    was_pruned = revision == store.first_revision
+    if was_pruned:
         raise pruned_error(store, shown_time(time))
     raise snapshot_file_error(revision, "the times of its changes are unknown")
 
@@ -51,7 +56,8 @@ def revision_since(store: MvccStore, time: int) -> int:
     Raises KvError if it may have been pruned.
     """
     previous = newest_at(store, time - 1)
-    is_oldest_retained = store.first_revision > 0 and previous == store.first_revision
+    was_pruned = store.first_revision > 0  # it is 0 until the first pruning
+    is_oldest_retained = was_pruned and previous == store.first_revision
     if is_oldest_retained and time <= time_of(store, previous):
         raise pruned_error(store, shown_time(time))
     return previous + 1
