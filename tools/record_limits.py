@@ -85,7 +85,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "one log entry deletes | {} keys or {}": [expiry.EXPIRED_KEYS_MAX, size(expiry.EXPIRED_BYTES_MAX)],
     "for one put | {} | The first and the latest {}": [ttls.CHANGES_MAX, ttls.CHANGES_MAX - 1],
     "| leases | {} | With authentication, each user may have {} %": [lease.LEASES_MAX, 100 // lease_shares.SHARE_PARTS],
-    "one lease for {} bytes": [lease.STORE_PARTS * lease.LEASE_BYTES],
+    "one lease for {} bytes": [lease.QUOTA_DIVISOR * lease.LEASE_BYTES],
     "a lease's TTL | {} s": [checks.LEASE_TTL_MAX],
     # Idempotency keys
     "to {} printable ASCII": [idempotency.KEY_LENGTH_MAX],

@@ -1,8 +1,10 @@
 """etcdserverpb.Auth: users, roles, permissions and logins.
 
 Changes go through the log, with a bcrypt hash instead of the password. The password is removed from the request before
-anything else is done, so that nothing can print it (CVE-2021-28235). Reads are answered from the state after a read
-barrier. kvstore/auth/methods.py and kvstore/state/auth.py say who may do what.
+anything else is done, so that nothing can print it (CVE-2021-28235). Reads wait until this member has applied all
+acknowledged changes. kvstore/auth/methods.py and kvstore/state/auth.py say who may do what.
+
+`table.refuse_root(who)` returns an error unless the caller is root, and `check` raises that error.
 """
 
 from typing import Any, Final
@@ -120,24 +122,28 @@ class AuthService(AuthServicer):
 
         Returns the caller's identity with the auth revision of this check, so that apply notices a later change.
         """
-        auth = self._server.auth
-        current_password = unquote(ContextCaller(context).text(CURRENT_PASSWORD))
-        if not current_password:
+        current_password = unquote(ContextCaller(context).text(CURRENT_PASSWORD))  # percent-encoded metadata
+        if not current_password:  # only root may omit it
             return self._require_root(context)
-        await self._server.linearizable()
-        if not auth.table.enabled:
-            return identify(self._server, context)
 
+        await self._server.linearizable()
         who = identify(self._server, context)
-        if who.user != name:  # only root may change the passwords of other users
-            check(auth.table.refuse_root(who))
-        is_root = auth.table.refuse_root(who) is None
-        await auth.check_password(auth.table, name, current_password)
-        if not is_root:
-            await self._check_own_change(who, new_password)
+        if self._server.auth.table.enabled:
+            await self._authorize_by_current_password(who, name, current_password, new_password)
         return who
 
-    async def _check_own_change(self, who: Identity, new_password: str) -> None:
+    async def _authorize_by_current_password(
+        self, who: Identity, name: str, current_password: str, new_password: str
+    ) -> None:
+        auth = self._server.auth
+        not_root_error = auth.table.refuse_root(who)
+        if who.user != name:  # only root may change the passwords of other users
+            check(not_root_error)
+        await auth.check_password(auth.table, name, current_password)
+        if not_root_error is None:
+            return
+
+        # An ordinary user is changing their own password.
         if not new_password:
             raise errors.KvError(errors.Code.INVALID_ARGUMENT, "kvstore: the new password is empty")
         await self._server.features.require_level("changing one's own password", LEVEL_OWN_PASSWORD, who.user)
@@ -163,13 +169,14 @@ class AuthService(AuthServicer):
         table = self._server.auth.table
         who = identify(self._server, context)
         user = table.users.get(who.user)
-        if user is None or request.role not in user.roles:  # only root may read roles that it does not have
+        is_own_role = user is not None and request.role in user.roles
+        if not is_own_role:  # only root may read the other roles
             check(table.refuse_root(who))
         role = table.roles.get(request.role)
         if role is None:
             raise errors.ROLE_NOT_FOUND.fresh()
-        shown = [ROOT_PERMISSION] if request.role == ROOT else role.keyPermission
-        return pb.AuthRoleGetResponse(header=header, perm=shown)
+        permissions = [ROOT_PERMISSION] if request.role == ROOT else role.keyPermission
+        return pb.AuthRoleGetResponse(header=header, perm=permissions)
 
     async def RoleList(self, request: pb.AuthRoleListRequest, context: Any) -> pb.AuthRoleListResponse:
         header = await self._read_barrier()

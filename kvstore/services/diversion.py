@@ -3,14 +3,14 @@
 A member diverts clients while it is *unfit*, that is, in one of three conditions (raft/fitness/rule.py):
 
     stalled      This member makes no progress, but the other members are known to work. Every call and stream that
-                 needs the cluster gets Unavailable.
+                 needs the cluster gets Unavailable, except while this member is still starting.
     leaderless   The other members may have no leader either, so callers wait, as in etcd. Only callers with the
                  metadata `hasleader` (etcd's WithRequireLeader) get the error "no leader". Their new calls get that
                  error even during an election.
     slow         Callers are served, since they may know no other member. The streams of etcd's Go client are closed
                  once. That client resumes them at its next endpoint, or at this member if it has no other endpoint.
 
-A caller with the metadata FAILOVER can go elsewhere, so it is refused in all three conditions.
+A caller with the metadata FAILOVER can go elsewhere, so it is refused in all three conditions, also during startup.
 """
 
 from collections.abc import Callable, Iterator
@@ -66,7 +66,10 @@ class _OpenStream(NamedTuple):
 
 @final
 class FitnessDiversion:
-    """Implements the RPC server's `Diversion` protocol."""
+    """Implements the RPC server's `Diversion` protocol, which sets the names of the public methods.
+
+    While `is_on`, the RPC server asks for a `refusal` of each new call. It runs streams inside `watching`.
+    """
 
     def __init__(self, server: KvServer) -> None:
         self._server = server
@@ -74,7 +77,7 @@ class FitnessDiversion:
         # Whether this member has ever been ready and made progress. Until then, a stall counts as part of the startup.
         self._has_started = False
         self._streams: dict[object, _OpenStream] = {}
-        server.node.on_fitness.append(self._fitness_checked)
+        server.node.on_fitness.append(self._on_fitness_check)
 
     # New calls
 
@@ -92,7 +95,7 @@ class FitnessDiversion:
             return self._unavailable_error(caller)
 
         is_leaderless = condition is Condition.LEADERLESS or not self._server.has_leader
-        requires_leader = caller.text(REQUIRE_LEADER) == "true"
+        requires_leader = caller.text(REQUIRE_LEADER) == "true"  # as in etcd, any other value means waiting
         return NO_LEADER if is_leaderless and requires_leader else None
 
     def _is_diverted(self, condition: Condition, caller: Caller) -> bool:
@@ -101,15 +104,19 @@ class FitnessDiversion:
         if condition is Condition.STALLED:
             return can_fail_over or self._has_started
         if condition is Condition.LEADERLESS:
-            # A caller that has set REQUIRE_LEADER, to any value, gets what etcd would do: "no leader", or a wait.
-            return can_fail_over and not caller.text(REQUIRE_LEADER)
+            # etcd's own option takes precedence over FAILOVER. `refusal` then decides by the option's value.
+            has_leader_option = bool(caller.text(REQUIRE_LEADER))
+            return can_fail_over and not has_leader_option
         if condition is Condition.SLOW:
             return can_fail_over
         return False
 
     def _unavailable_error(self, caller: Caller) -> KvError:
-        """The error must not be "no leader", which makes etcd's clients abandon a watch instead of resuming it."""
-        if caller.text(GO_CLIENT):
+        """Return the Unavailable error that makes this caller's client try another member.
+
+        It must not be "no leader", which makes etcd's clients abandon a watch instead of resuming it.
+        """
+        if caller.text(GO_CLIENT):  # this client retries a write only after errors with certain texts
             return GO_DIVERTED
         server = self._server
         return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {server.node.fitness.problem}")
@@ -146,10 +153,10 @@ class FitnessDiversion:
         finally:
             self._streams.pop(key, None)
 
-    def _fitness_checked(self, fitness: Fitness) -> None:
+    def _on_fitness_check(self, fitness: Fitness) -> None:
         has_become_slow = self._is_fit and fitness.condition is Condition.SLOW
         self._is_fit = fitness.condition is Condition.FIT
-        if fitness.makes_progress and self._server.published.is_set():
+        if fitness.makes_progress and self._server.published.is_set():  # `published` means ready for clients
             self._has_started = True
         if not self._is_fit:
             self._close_streams(has_become_slow)
@@ -166,6 +173,7 @@ class FitnessDiversion:
         is_go_client = bool(stream.caller.text(GO_CLIENT)) and not stream.caller.text(SELF_CALL)
         if has_become_slow and is_go_client:
             return GO_DIVERTED
+        # Treat the stream like a new call. Its empty request does not ask for stale data.
         return self.refusal(stream.method, stream.caller, request=b"")
 
 

@@ -86,7 +86,7 @@ class KeysService:
 
     def _write(self, field_tag: bytes, calls: list[Call]) -> None:
         """Propose the calls, each wrapped in the KeysOp field with this tag. Read-only txns are served here."""
-        read_only_txns = self._writes.propose_unless_read_only(Op.KEYS, calls, field_tag)
+        read_only_txns = self._writes.check_and_propose(Op.KEYS, calls, field_tag)
         for call, txn in read_only_txns:
             self._background.start(self._read(call, partial(_read_txn, txn)))
 
@@ -98,6 +98,7 @@ class KeysService:
             self._server.when_linearizable(partial(self._respond_with_ttls, reads), len(reads))
 
     def _respond_with_ttls(self, reads: list[tuple[Call, TimeToLiveRequest]], barrier_error: KvError | None) -> None:
+        """Respond once this member is up to date. `barrier_error` is set if the wait for that has failed."""
         server = self._server
         store = self._server.store
         for call, request in reads:
@@ -147,7 +148,7 @@ async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, me
     """List the topics that the user may read. A message's key begins with TOPIC_KEYS, its topic's name and a slash."""
     budget = view.budget()
     names = list[bytes]()
-    check(view.auth.refuse_stale(who))
+    check(view.auth.refuse_stale(who))  # the user must exist, and be identified under the current permissions
     cursor = _after_topic(request.after) if request.after else TOPIC_KEYS
 
     for low, high in view.auth.readable(who.user, cursor, schema.after(TOPIC_KEYS)):
@@ -157,20 +158,27 @@ async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, me
                 break
             meter.examine(1, len(key))
 
-            name = _topic_of(key)
-            is_expired = view.get_unexpired(key) is None
-            if name is None or is_expired:
-                cursor = key + b"\0"  # the next key
-            else:
-                cursor = _after_topic(name)
-                is_valid_topic = bool(name and topic_prefix(key))
-                if is_valid_topic:
-                    names.append(name)
+            name, cursor = _topic_and_next_cursor(view, key)
+            if name is not None:
+                names.append(name)
             await budget.pause_if_spent()
     return TopicsResponse(names=names[:TOPICS_MAX], more=len(names) > TOPICS_MAX).SerializeToString()
 
 
+def _topic_and_next_cursor(view: ReadView, key: bytes) -> tuple[bytes | None, bytes]:
+    """Return the topic that this key proves to exist, if any, and the key at which the search continues."""
+    name = _topic_of(key)
+    is_expired = view.get_unexpired(key) is None
+    if name is None or is_expired:
+        next_key = key + b"\0"
+        return None, next_key
+    if not name or not topic_prefix(key):  # a topic's name cannot be empty or contain a colon
+        return None, _after_topic(name)
+    return name, _after_topic(name)
+
+
 def _first_key(view: ReadView, low: bytes, high: bytes | None) -> bytes | None:
+    """Return the first key in [low, high), even if it has expired. A `high` of None means no upper bound."""
     rows = view.scan(*schema.latest_rows(low, high)).keys(1)
     return rows[0].removeprefix(schema.LATEST) if rows else None
 

@@ -8,6 +8,8 @@ followed by a body that apply or the store has already encoded.
         serializable               -> at once, from this member's current state
         with max-staleness         -> at once if this member is recent enough, else after a barrier
 
+A *read barrier* waits until this member has applied all that the leader had committed when the read arrived.
+
 This module decides when a read may be served, and reads/ serves it. The revision in the header of a read is
 that of the state that was read, not the requested one.
 """
@@ -50,6 +52,7 @@ TOO_STALE: Final = KvError(
 #     0A    03       66 6F 6F   38 01
 #     tag   length   "foo"      serializable (optional)
 _KEY_TAG: Final = 0x0A
+_LENGTH_AT: Final = 1
 _KEY_START: Final = 2
 _SHORT_KEY_MAX: Final = 127  # a greater length takes several bytes
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
@@ -82,10 +85,10 @@ class KvService:
         if not self._server.quota.tight and all(is_plain_put(call.request) for call in calls):
             self._writes.propose(Op.PUT, calls)
         else:
-            self._writes.propose_unless_read_only(Op.PUT, calls)
+            self._writes.check_and_propose(Op.PUT, calls)
 
     def delete_range(self, calls: list[Call]) -> None:
-        self._writes.propose_unless_read_only(Op.DELETE_RANGE, calls)
+        self._writes.check_and_propose(Op.DELETE_RANGE, calls)
 
     def compact(self, calls: list[Call]) -> None:
         logical: list[Call] = []
@@ -114,14 +117,15 @@ class KvService:
 
     def txn(self, calls: list[Call]) -> None:
         # Like a plain put, a compare-and-set needs neither parsing nor checks.
-        may_skip_checks = self._server.config.max_txn_ops > 0 and not self._server.quota.tight
+        allows_one_op = self._server.config.max_txn_ops > 0  # a limit of 0 refuses even a compare-and-set
+        may_skip_checks = allows_one_op and not self._server.quota.tight
         if may_skip_checks and all(is_compare_and_set(call.request) for call in calls):
             self._writes.propose(Op.TXN, calls)
             return
 
         local: Reads = []
         linearizable: Reads = []
-        read_only_txns = self._writes.propose_unless_read_only(Op.TXN, calls)
+        read_only_txns = self._writes.check_and_propose(Op.TXN, calls)
         for call, request in read_only_txns:
             if is_serializable(request):
                 local.append((call, request))
@@ -140,11 +144,13 @@ class KvService:
         for call in calls:
             raw = call.request
             begins_with_key = len(raw) > _KEY_START and raw[0] == _KEY_TAG
-            if not begins_with_key or not 0 < raw[1] <= _SHORT_KEY_MAX:
+            has_short_key = begins_with_key and 0 < raw[_LENGTH_AT] <= _SHORT_KEY_MAX
+            if not has_short_key:
                 to_parse.append(call)
                 continue
-            key_end = _KEY_START + raw[1]
-            if key_end == len(raw):
+
+            key_end = _KEY_START + raw[_LENGTH_AT]
+            if key_end == len(raw):  # the request has nothing but the key
                 linearizable.append((call, raw[_KEY_START:]))
             elif raw[key_end:] == _SERIALIZABLE:
                 local.append((call, raw[_KEY_START:key_end]))
@@ -159,27 +165,33 @@ class KvService:
         self._read(local, linearizable)
 
     def _read(self, local: Reads, linearizable: Reads) -> None:
-        """Serve `local` at once, and `linearizable` after a read barrier unless they accept this member's staleness."""
+        """Serve `local` at once, and `linearizable` after a read barrier.
+
+        A read whose MAX_STALENESS this member meets needs no barrier, and is appended to `local`.
+        """
         arrived = Histogram.now()
         server = self._server
-        refuses_linearizable = is_only_learner(server)
+        refuses_linearizable = is_only_learner(server)  # as in etcd
         waiting: Reads = []
         for read in linearizable:
             call, _ = read
-            max_staleness_ms = call.text(MAX_STALENESS)
-            if not max_staleness_ms:
+            bound_text = call.text(MAX_STALENESS)
+            if not bound_text:
                 if refuses_linearizable:
                     call.fail(NOT_SUPPORTED_FOR_LEARNER)
                 else:
                     waiting.append(read)
                 continue
 
-            is_number = max_staleness_ms.isascii() and max_staleness_ms.isdecimal()
-            if not is_number or len(max_staleness_ms) > MAX_STALENESS_DIGITS:
+            is_number = bound_text.isascii() and bound_text.isdecimal()
+            if not is_number or len(bound_text) > MAX_STALENESS_DIGITS:
                 call.fail(BAD_STALENESS)
-            elif server.reads.staleness(server.now()) * 1000 <= int(max_staleness_ms):
+                continue
+
+            staleness_ms = server.reads.staleness(server.now()) * 1000
+            if staleness_ms <= int(bound_text):
                 local.append(read)
-            elif not server.leads and server.peers.connected_since(server.leader_id) is None:
+            elif not self._reaches_leader():
                 call.fail(TOO_STALE)  # the barrier needs the leader, so fail at once
             else:
                 waiting.append(read)
@@ -189,12 +201,18 @@ class KvService:
         if local:
             self._reads.serve(local, arrived)
 
+    def _reaches_leader(self) -> bool:
+        server = self._server
+        return server.leads or server.peers.connected_since(server.leader_id) is not None
+
     def _read_after_barrier(self, reads: Reads, arrived: float, error: KvError | None) -> None:
         if error is None:
             self._reads.serve(reads, arrived)
             return
         for call, _ in reads:
             call.fail(error)
+
+        # Record the latency of the failed calls of Range.
         ranges = [request for _, request in reads if not isinstance(request, TxnRequest)]
         succeeded = False
         REQUESTS["RANGE", succeeded].observe(Histogram.now() - arrived, len(ranges))

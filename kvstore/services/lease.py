@@ -2,8 +2,9 @@
 
 Renewals are in keep_alive.py, and queries in lease_queries.py. The number of leases is limited in one of two ways:
 
-    without authentication   grants beyond LEASES_MAX are refused
+    without authentication   grants beyond LEASES_MAX are refused (`_admit_to_total_limit`)
     with authentication      beyond a threshold, each user still gets a small share, so that none can lock out the rest
+                             (`_reserve_share`)
 """
 
 from collections.abc import Callable
@@ -29,13 +30,15 @@ from kvstore.services.calls import parsed
 from kvstore.services.keep_alive import KeepAliveHandler
 from kvstore.services.lease_queries import LeaseQueries
 from kvstore.services.writes import REQUEST_ID, Writes
+from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.space_cost import LEASE_BYTES
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
-# If any prefix has a quota, leases may take only 1/STORE_PARTS of the storage quota.
-STORE_PARTS: Final = 4
+# If any prefix has a quota, leases may take only 1/QUOTA_DIVISOR of the storage quota.
+QUOTA_DIVISOR: Final = 4
 
+OnResult = Callable[[Result], None]
 Grants = list[tuple[Call, LeaseGrantRequest]]
 
 
@@ -45,8 +48,9 @@ class LeaseService:
         self._server = server
         self._writes = writes
         self._leases = server.leases
+        self._all_leases = server.leases.lessor
         self._background = background
-        self._shares = LeaseShares(server.leases.lessor)
+        self._shares = LeaseShares(self._all_leases)
 
     def register(self, rpc: RpcServer) -> None:
         queries = LeaseQueries(self._server, self._background)
@@ -66,7 +70,7 @@ class LeaseService:
         may_be_full = is_near_quota or bool(server.alarms.active)
         if may_be_full and server.store.feature_level >= LEVEL_DELIVERY:
             # Grant workers their leases even when the store is full. Workers free space by completing tasks, and cannot
-            # start without a lease.
+            # start without a lease. They mark their calls with the request id WORKER_LEASE.
             worker_calls = [call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE]
             self._grant(worker_calls, is_exempt_from_quota=True)
             calls = [call for call in calls if call.text(REQUEST_ID) != WORKER_LEASE]
@@ -75,33 +79,42 @@ class LeaseService:
     def _grant(self, calls: list[Call], *, is_exempt_from_quota: bool) -> None:
         # Do not validate the requests here. Apply does so, after it has checked the alarms.
         grants = parsed(calls, LeaseGrantRequest.FromString)
-        if self._server.quota.tight and not is_exempt_from_quota:
-            grants = self._server.quota.admit(grants, lambda _: LEASE_BYTES)
+        is_near_quota = self._server.quota.tight
+        if is_near_quota and not is_exempt_from_quota:
+            grants = self._server.quota.admit(grants, lambda _: LEASE_BYTES)  # fails those that do not fit
         if not self._server.auth.is_on:
             grants = self._admit_to_total_limit(grants)
         if grants:
-            request_id = WORKER_LEASE if is_exempt_from_quota else ""  # this id tells apply of the exemption
-            self._propose(grants, partial(self._grant_proposal, request_id=request_id))
+            self._propose(grants, partial(self._grant_proposal, is_exempt_from_quota=is_exempt_from_quota))
 
     def _admit_to_total_limit(self, grants: Grants) -> Grants:
         """Return the grants that fit under LEASES_MAX, and fail the others."""
-        room = max(LEASES_MAX - len(self._leases.lessor), 0)
+        room = max(LEASES_MAX - len(self._all_leases), 0)
         for call, _ in grants[room:]:
             call.fail(TOO_MANY_REQUESTS)
         return grants[:room]
 
-    def _grant_proposal(self, call: Call, request: LeaseGrantRequest, request_id: str) -> Proposal:
+    def _grant_proposal(self, call: Call, request: LeaseGrantRequest, is_exempt_from_quota: bool) -> Proposal:
+        """Build the proposal, and count it against the user's share if shares apply. Raises KvError."""
         raw = self._with_minimum_ttl(call, request)
         tag = idempotency_tag_of(call, bytes([Op.LEASE_GRANT]), call.request)
         who = self._server.auth.identify(call)
-        done = partial(self._writes.respond, call)
-        if self._server.auth.is_on and len(self._leases.lessor) >= self._sharing_threshold:
-            self._shares.reserve(who.user, self._sharing_threshold)
-            done = partial(self._shares.granted, who.user, done)  # settles the reservation, and then responds
+        done: OnResult = partial(self._writes.respond, call)
+        if self._server.auth.is_on and len(self._all_leases) >= self._sharing_threshold:
+            done = self._reserve_share(who.user, respond=done)
+        request_id = WORKER_LEASE if is_exempt_from_quota else ""  # this id tells apply of the exemption
         return Proposal(Op.LEASE_GRANT, raw, done, who.user, who.revision, request_id, tag=tag)
 
+    def _reserve_share(self, user: str, respond: OnResult) -> OnResult:
+        """Reserve one lease of the user's share, or raise KvError if that share is used up.
+
+        Returns a callback that settles the reservation, and then responds.
+        """
+        self._shares.reserve(user, self._sharing_threshold)
+        return partial(self._shares.granted, user, respond)
+
     def _with_minimum_ttl(self, call: Call, request: LeaseGrantRequest) -> bytes:
-        """Return the encoded request. Apply cannot raise the TTL, since the minimum is a setting of this member."""
+        """Encode the request with at least the minimum TTL. That is this member's setting, so apply cannot use it."""
         if self._leases.ttl_min <= request.TTL:
             return call.request
         request.TTL = self._leases.ttl_min
@@ -116,7 +129,8 @@ class LeaseService:
         quota_bytes = self._server.quota.flag  # the value of --quota-backend-bytes
         if not self._server.store.quotas.prefixes or quota_bytes <= 0:
             return LEASES_MAX
-        return min(LEASES_MAX, quota_bytes // STORE_PARTS // LEASE_BYTES)
+        bytes_for_leases = quota_bytes // QUOTA_DIVISOR
+        return min(LEASES_MAX, bytes_for_leases // LEASE_BYTES)
 
     def revoke(self, calls: list[Call]) -> None:
         self._propose(parsed(calls, LeaseRevokeRequest.FromString), self._revoke_proposal)

@@ -1,7 +1,9 @@
 """The queries about leases: the time to live of one lease, and the list of all.
 
-A user may learn about a lease only what it may read of the lease's keys. So etcd's LeaseLeases is refused if any lease
-has a forbidden key, whereas Keys.Leases leaves such leases out.
+The two methods that list leases differ if a lease has a key that the user may not read:
+
+    etcd's LeaseLeases              refuses the whole request
+    Keys.Leases (`only_visible`)    leaves that lease out
 
 As in etcd, a time-to-live request for a missing lease is not an error, and gets -1.
 """
@@ -30,7 +32,7 @@ from kvstore.services.permissions import check, check_leases
 from kvstore.state.tasks.admission.permissions import refuse_controlling_worker
 from raft.varint import varint
 
-LISTED_MAX: Final = 4000  # leases encoded in one step
+LEASES_PER_STEP: Final = 4000  # the event loop gets a turn after this many leases have been encoded
 UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
 _LEASE_TAG: Final = b"\x12"  # the protobuf tag of LeaseLeasesResponse.leases
 _ID_TAG: Final = b"\x08"  # the protobuf tag of LeaseStatus.ID
@@ -58,15 +60,15 @@ class LeaseQueries:
         body = await self._leases.time_to_live(call.request)
         if with_keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
             await self._server.linearizable()
-        elif self._server.auth.is_on:
+        elif self._server.auth.is_on:  # The user must still exist, so wait for recent changes of users and roles.
             await self._server.auth.learn_permissions()
         self._check_keys_readable(call, body)
         return body
 
     def _check_keys_readable(self, call: Call, response: bytes) -> None:
-        table = self._server.auth.table
-        if not table.enabled:
+        if not self._server.auth.is_on:
             return
+        table = self._server.auth.table
         who = self._server.auth.identify(call)
         check(table.refuse_user(who))
         if not table.is_root(who.user):
@@ -86,21 +88,22 @@ class LeaseQueries:
         await self._leases.loaded()
         ids = self._leases.lessor.ids()
         if self._server.auth.is_on:
-            ids = await self._authorized_leases(call, ids, only_visible)
+            with self._server.store.view() as view:
+                who = self._server.auth.identify(call)
+                if only_visible:
+                    ids = await self._visible_leases(view, who, ids)
+                    check(view.auth.refuse_user(who))  # an unknown user gets an error, and not an empty list
+                else:
+                    await check_leases(view, who, ids, write=False)  # raises at the first unreadable key
         return await _encode_list(ids)
 
-    async def _authorized_leases(self, call: Call, ids: list[int], only_visible: bool) -> list[int]:
-        with self._server.store.view() as view:
-            who = self._server.auth.identify(call)
-            if only_visible:
-                ids = await self._visible_leases(view, who, ids)
-                check(view.auth.refuse_user(who))
-            else:
-                await check_leases(view, who, ids, write=False)
-        return ids
-
     async def _visible_leases(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
-        """Return the leases whose keys the user may read, except those of other users' workers."""
+        """Return the leases that the user may see. Three kinds are hidden:
+
+        1. leases with a key that the user may not read;
+        2. the leases of other users' workers;
+        3. if there is a lease of the first kind, also the leases with neither a key nor a worker.
+        """
         check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
         visible = []
         budget = view.budget()
@@ -108,14 +111,17 @@ class LeaseQueries:
         for id_ in ids:
             if not await _may_read_lease(view, who, id_):
                 may_read_all = False
-            elif refuse_controlling_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
+            elif not self._is_foreign_worker(view, who, id_):
                 visible.append(id_)
             await budget.pause_if_spent()
         if may_read_all:
             return visible  # this user could list all leases through etcd's LeaseLeases anyway
-        return await self._drop_keyless(view, visible, budget)
+        return await self._leases_in_use(view, visible, budget)
 
-    async def _drop_keyless(self, view: ReadView, ids: list[int], budget: Budget) -> list[int]:
+    def _is_foreign_worker(self, view: ReadView, who: Identity, id_: int) -> bool:
+        return refuse_controlling_worker(view.auth, who, id_, self._server.tasks.ledger) is not None
+
+    async def _leases_in_use(self, view: ReadView, ids: list[int], budget: Budget) -> list[int]:
         """Return the leases that have a key or a worker.
 
         Any other lease may belong to any user, and whoever knows its id can revoke it.
@@ -140,8 +146,8 @@ async def _may_read_lease(view: ReadView, who: Identity, id_: int) -> bool:
 async def _encode_list(ids: list[int]) -> bytes:
     """Encode a LeaseLeasesResponse in steps, since it may have a million leases."""
     parts: list[bytes] = []
-    for start in range(0, len(ids), LISTED_MAX):
-        for id_ in ids[start : start + LISTED_MAX]:
+    for start in range(0, len(ids), LEASES_PER_STEP):
+        for id_ in ids[start : start + LEASES_PER_STEP]:
             parts.append(field(_LEASE_TAG, _ID_TAG + varint(id_ % UNSIGNED)))
         await asyncio.sleep(0)
     return b"".join(parts)

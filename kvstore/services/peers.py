@@ -1,4 +1,8 @@
-"""kvstore.v1.Peers: the status of members, invitations, consistency checks, repair, backups and the cluster time."""
+"""kvstore.v1.Peers: the status of members, invitations, consistency checks, repair, backups and the cluster time.
+
+The cluster's *feature level* says which features its members may use. After an upgrade, it rises to the newest level
+when a request first needs that. A response that does not depend on the keys has the revision 0 in its header.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -24,18 +28,12 @@ from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check, check_root, check_user, identify, queue_readers, while_allowed
 from kvstore.state.command import Op
 
-# Clients that predate `only_check` need at most this level, and look for the result of the check in `level`.
+# The highest feature level that an old client asks for; see `_level_to_report`.
 OLD_CLIENT_LEVEL_MAX: Final = schema.LEVEL_WORKFLOWS
 
 # In etcd's ranges, a zero byte is the lowest key. As a range's end, it means that there is no end.
 _FIRST_KEY: Final = b"\0"
 _OPEN_END: Final = b"\0"
-
-
-def _level_to_report(level: int, request: pb.FeaturesRequest) -> int:
-    """An old client does not know `usable_level`, and would give up unless `level` itself is high enough."""
-    is_old_client = not request.only_check and request.needed_level <= OLD_CLIENT_LEVEL_MAX
-    return max(level, request.needed_level) if is_old_client else level
 
 
 def _is_current_backup(first_blob: bytes) -> bool:
@@ -52,7 +50,7 @@ class PeersService(PeersServicer):
         """Query all members for their status."""
         return pb.ListPeersResponse(
             header=self._server.header_message(revision=0),
-            peers=await self._server.overview.look(),
+            peers=await self._server.overview.look(),  # one status for each member
             voters_wanted=self._server.cluster.voters_wanted(),
         )
 
@@ -92,7 +90,7 @@ class PeersService(PeersServicer):
         level = server.store.feature_level
         return pb.FeaturesResponse(
             header=server.header_message(revision=0),
-            level=_level_to_report(level, request),
+            level=self._level_to_report(level, request),
             usable_level=usable_level,
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
@@ -101,16 +99,29 @@ class PeersService(PeersServicer):
         )
 
     async def _usable_level(self, needed_level: int, context: Any) -> int:
-        """Return the feature level on which the client can count. Raises KvError if a needed raise is impossible."""
+        """Return the level that the cluster will have once the client uses `needed_level`. This changes nothing.
+
+        Fails with KvError if the level would have to rise, but cannot.
+        """
         store = self._server.store
-        needs_raise = store.feature_level < needed_level <= schema.LEVEL_NEWEST
-        if not needs_raise:
+        must_rise = store.feature_level < needed_level <= schema.LEVEL_NEWEST
+        if not must_rise:
             return store.feature_level
 
         who = identify(self._server, context)
         check(store.auth.refuse_user(who))
         await self._server.features.check_raising(f"feature level {needed_level}")
-        return max(store.feature_level, schema.LEVEL_NEWEST)  # a raise always goes to the newest level
+        return max(store.feature_level, schema.LEVEL_NEWEST)  # the level always rises to the newest
+
+    @staticmethod
+    def _level_to_report(level: int, request: pb.FeaturesRequest) -> int:
+        """Return the cluster's level, but to an old client at least the level that it needs.
+
+        A new client sends `only_check`, and reads from `usable_level` whether it can go on. An old client knows neither
+        field, and gives up unless `level` itself is high enough.
+        """
+        is_old_client = not request.only_check and request.needed_level <= OLD_CLIENT_LEVEL_MAX
+        return max(level, request.needed_level) if is_old_client else level
 
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
         """Raise the feature level to the newest one, and then the etcd version that the cluster reports."""
@@ -125,7 +136,8 @@ class PeersService(PeersServicer):
         return pb.CorrectTimeResponse(header=self._server.header_message(revision=0), corrected=corrected)
 
     async def Access(self, request: pb.AccessRequest, context: Any) -> pb.AccessResponse:
-        return await self._access(await check_user(self._server, context))
+        who = await check_user(self._server, context)
+        return await self._access(who)
 
     async def SetAccess(self, request: AccessSettings, context: Any) -> pb.AccessResponse:
         server = self._server
@@ -164,7 +176,8 @@ class PeersService(PeersServicer):
 
     async def Repair(self, request: pb.RepairRequest, context: Any) -> pb.RepairResponse:
         await check_root(self._server, context)
-        if self._server.peers.row(request.member) is None:
+        member = self._server.peers.row(request.member)
+        if member is None:
             raise MEMBER_NOT_FOUND.fresh()
         await self._server.corruption.repair(request.member, request.reason or "requested by an operator")
         return pb.RepairResponse()
@@ -172,21 +185,24 @@ class PeersService(PeersServicer):
     async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
         """Compare the members' hashes of one part of the keys. The client continues at `next_key`."""
         await check_root(self._server, context)
-        result = await self._server.corruption.comparison.part(request.key, request.revision)
+        compare_part = self._server.corruption.comparison.part
+        result = await compare_part(request.key, request.revision)
+
+        members = []
+        for member in self._server.peers.table():
+            checked = pb.CheckedMember(
+                member=member.message(), hash=result.hashes.get(member.id, 0), wrong=result.wrong.get(member.id, [])
+            )
+            if member.id in result.errors:
+                checked.error = result.errors[member.id].message
+            members.append(checked)
+
         return pb.CheckResponse(
             header=self._server.header_message(self._server.store.current_revision),
             revision=result.revision,
             compact_revision=result.compact_revision,
             next_key=result.next_key,
-            members=[
-                pb.CheckedMember(
-                    member=member.message(),
-                    hash=result.hashes.get(member.id, 0),
-                    wrong=result.wrong.get(member.id, []),
-                    error=result.errors[member.id].message if member.id in result.errors else "",
-                )
-                for member in self._server.peers.table()
-            ],
+            members=members,
             # Differences for which no member can be blamed are listed under NOBODY.
             disputed=result.wrong.get(NOBODY, []),
         )

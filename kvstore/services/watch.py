@@ -27,6 +27,8 @@ log = structlog.get_logger(__name__)
 
 MALFORMED_MESSAGE: Final = KvError(Code.INTERNAL, "grpc: failed to unmarshal the received message: malformed message")
 TICK_SECONDS_MAX: Final = 1.0
+TICKS_PER_PROGRESS_INTERVAL: Final = 4  # so that a progress notification is at most a quarter of its interval late
+RETRY_SECONDS: Final = 1.0  # the pause after an error in catching up
 
 _CANCEL_REQUEST_TAG: Final = b"\x12"
 _PROGRESS_REQUEST_TAG: Final = b"\x1a"
@@ -40,7 +42,7 @@ class WatchService:
         self._wakeup = asyncio.Event()
         self._hub.wake = self._wakeup.set
         self._handlers: dict[WatchHandler, None] = {}  # an ordered set
-        server.auth.on_change.append(self._check_again)
+        server.auth.on_change.append(self._recheck_permissions)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_stream("/etcdserverpb.Watch/Watch", self.open)
@@ -53,11 +55,12 @@ class WatchService:
     def _closed(self, handler: "WatchHandler") -> None:
         self._handlers.pop(handler, None)
 
-    def _check_again(self) -> None:
+    def _recheck_permissions(self) -> None:
         for handler in list(self._handlers):
             handler.cancel_unauthorized_watches()
 
     async def catch_up(self) -> None:
+        """Send past events to the watchers that are behind, until cancelled."""
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
@@ -67,12 +70,13 @@ class WatchService:
                     await asyncio.sleep(0)
             except Exception:  # one watch that fails must not stop all others
                 log.exception("could not catch up unsynced watches")
-                await asyncio.sleep(TICK_SECONDS_MAX)
+                await asyncio.sleep(RETRY_SECONDS)
                 self._wakeup.set()
 
     async def run(self) -> None:
+        """Pass the time to the hub for its progress notifications, until cancelled."""
         loop = asyncio.get_running_loop()
-        seconds = min(TICK_SECONDS_MAX, self._hub.limits.progress_seconds / 4)
+        seconds = min(TICK_SECONDS_MAX, self._hub.limits.progress_seconds / TICKS_PER_PROGRESS_INTERVAL)
         while True:
             self._hub.tick(loop.time())
             await asyncio.sleep(seconds)
@@ -89,7 +93,7 @@ class WatchHandler:
         self._server = server
         self._watches = watches
         self._on_closed = on_closed
-        self._login = Login(server.auth, stream)
+        self._login = Login(server.auth, stream)  # remembers the stream's user, even after its token has expired
         # Close the stream if it has more unread bytes than this. The hub's limit covers only events, so control
         # responses to a client that never reads would otherwise pile up.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
@@ -98,6 +102,7 @@ class WatchHandler:
         self._authorizing: asyncio.Task[None] | None = None  # runs while a new watch waits for current permissions
 
     def received(self, messages: list[bytes]) -> None:
+        """Handle the messages in order. A new watch waits first, since this member's permissions may be stale."""
         needs_permissions = self._server.auth.is_on and any(map(_may_create, messages))
         if self._authorizing is None and not needs_permissions:
             self._handle_all(messages)
@@ -111,7 +116,7 @@ class WatchHandler:
             self._authorizing = asyncio.create_task(self._authorize_pending())
 
     async def _authorize_pending(self) -> None:
-        """Handle the pending messages in order, after applying the permission changes acknowledged before them."""
+        """Wait until this member knows the current permissions, and then handle the pending messages."""
         while self._pending:
             messages = self._pending
             self._pending = []
@@ -135,25 +140,26 @@ class WatchHandler:
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             create = request.create_request
-            self._watches.create(create, self._refusal(create))
+            cancel_reason = self._refusal(create)
+            self._watches.create(create, cancel_reason)  # with a reason, this only reports the refusal
         elif kind == "cancel_request":
             self._watches.cancel(request.cancel_request.watch_id)
         elif kind == "progress_request":
             self._watches.progress()
 
     def _refusal(self, request: WatchCreateRequest) -> str:
-        """Check the caller's permission, and register the stream's watches with the user's quota.
+        """Return etcd's cancel reason if the user's permissions or quota forbid the watch, and otherwise "".
 
-        Returns etcd's cancel reason if the watch is refused, and otherwise "".
+        From then on, the quota counts the watches of this stream, until `closed`.
         """
         server = self._server
-        user = ""
+        user = ""  # without authentication, there is no user
         try:
             if server.store.auth.enabled:
-                who = server.auth.identify(self.stream)
+                who = server.auth.identify(self.stream)  # each new watch needs a token that is still valid
                 # An empty key stands for the lowest key, which is a zero byte.
                 check(server.auth.table.refuse_read(who, request.key or b"\0", request.range_end))
-                user = self._login.identity().user
+                user = self._login.identity().user  # binds the login, by which running watches are checked later
             server.user_quotas.admit_watch(user, self.stream, self._watches.watchers)
         except KvError as error:
             return _cancel_reason(error)

@@ -65,7 +65,7 @@ class Writes:
         self._headers = server.headers
         self.limits = WriteLimits(server, background)
 
-    def propose_unless_read_only(self, op: Op, calls: list[Call], keys_field: bytes = b"") -> list[tuple[Call, Any]]:
+    def check_and_propose(self, op: Op, calls: list[Call], keys_field: bytes = b"") -> list[tuple[Call, Any]]:
         """Validate the calls and propose their writes. Read-only txns are returned, for the caller to serve."""
         reads: list[tuple[Call, Any]] = []
         writes: list[_ValidWrite] = []
@@ -75,9 +75,11 @@ class Writes:
                 request = _REQUEST_TYPES[op].FromString(raw)
                 txn = txn_of(request)  # any other write is checked as a txn with one operation
                 assert txn is not None
-                is_explicit_txn = request.HasField("request_txn") if op is Op.KEYS else op is Op.TXN
+
+                # --max-txn-ops applies only to what the client has sent as a txn.
+                is_explicit_txn = op is Op.TXN or (op is Op.KEYS and request.HasField("request_txn"))
                 max_ops = self._server.config.max_txn_ops if is_explicit_txn else None
-                is_costly = check_txn(txn, max_ops)
+                is_costly = check_txn(txn, max_ops)  # raises if the txn is invalid, and tells whether it may read much
             except DecodeError:
                 call.fail(errors.MALFORMED)
             except KvError as error:
@@ -89,24 +91,23 @@ class Writes:
                     writes.append(_ValidWrite(call, txn, is_costly))
 
         if self._server.quota.tight:  # the store is close to its quota
-            writes = self._fail_those_over_quota(writes)
+            writes = self._admit_to_quota(writes)
         self._propose_within_limits(op, writes, keys_field)
         return reads
 
-    def _fail_those_over_quota(self, writes: list[_ValidWrite]) -> list[_ValidWrite]:
-        """Fail the writes that do not fit the storage quota, and return the others."""
+    def _admit_to_quota(self, writes: list[_ValidWrite]) -> list[_ValidWrite]:
+        """Return the writes that fit the storage quota, and fail the others."""
         quota = self._server.quota
         fitting = []
         for write in writes:
-            if self._stores_subscriber_progress(write.txn):
-                # Subscribers must be able to drain a full store, so they may exceed its quota by a margin.
-                fits = quota.can_drain
-                if not fits:
-                    write.call.fail(errors.NO_SPACE)
-            else:
-                fits = bool(quota.admit([(write.call, write.txn)], key_cost))  # fails the call if it does not fit
-            if fits:
+            if not self._stores_subscriber_progress(write.txn):
+                admitted = quota.admit([(write.call, write.txn)], key_cost)  # fails the calls that it does not return
+                if admitted:
+                    fitting.append(write)
+            elif quota.can_drain:  # so that subscribers can drain a full store, they may exceed its quota by a margin
                 fitting.append(write)
+            else:
+                write.call.fail(errors.NO_SPACE)
         return fitting
 
     def _stores_subscriber_progress(self, txn: AnyTxn) -> bool:
@@ -116,6 +117,7 @@ class Writes:
         return needs_space and only_progress(store.quotas, store.feature_level, txn)
 
     def _propose_within_limits(self, op: Op, writes: list[_ValidWrite], keys_field: bytes) -> None:
+        """Propose the cheap writes together. Each costly one follows alone, once its cost has been measured."""
         cheap_calls = []
         for write in writes:
             if not self.limits.check_or_fail(write.call, [write.txn]):
@@ -131,23 +133,19 @@ class Writes:
         """Propose valid calls, and respond with their results."""
         proposals = []
         method = bytes([op]) + keys_field  # so that equal requests to two methods get different idempotency tags
-        auth = self._server.auth if self._server.store.auth.enabled else None
-        user = NOBODY.user
-        auth_revision = NOBODY.revision
+        has_auth = self._server.store.auth.enabled
         respond = self.respond
         for call in calls:
             try:
                 request_id = request_id_of(call)
                 tag = idempotency_tag_of(call, method, call.request)
-                if auth is not None:
-                    who = auth.identify(call)
-                    user = who.user
-                    auth_revision = who.revision
+                who = self._server.auth.identify(call) if has_auth else NOBODY
             except KvError as error:
                 call.fail(error)
                 continue
             raw = field(keys_field, call.request) if keys_field else call.request
-            proposals.append(Proposal(op, raw, partial(respond, call), user, auth_revision, request_id, tag))
+            done = partial(respond, call)
+            proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, tag))
         if proposals:
             self._server.propose(proposals)
 

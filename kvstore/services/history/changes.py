@@ -1,6 +1,6 @@
 """The streams of changes: Read ends at a revision, and Follow goes on with each new change.
 
-`parts` are the key intervals that the user may read. In a request, a revision or a time of 0 is one that is not given.
+`readable_ranges` are the keys that the user may read. In a request, 0 stands for a revision or time that is not given.
 A response has a warning if pruning or a restore from a backup has removed changes that the client asks for.
 """
 
@@ -26,63 +26,74 @@ from kvstore.services.history.requests import invalid_argument, is_empty_range
 
 
 async def read_changes(
-    server: KvServer, request: pb.ReadHistoryRequest, parts: list[Bounds]
+    server: KvServer, request: pb.ReadHistoryRequest, readable_ranges: list[Bounds]
 ) -> AsyncGenerator[pb.ReadHistoryResponse, None]:
     """Stream the changes between two revisions or times. If a bound is given in both forms, the tighter counts."""
     store = server.store
     header = server.header_message(store.current_revision)
     _resolve_end(store, request)
-    # `after` is the last change that the client received before it had to reconnect.
+    # `after` is the last change that the client received before it had to reconnect. In a backward read, it limits the
+    # newest changes, so it has no bearing on the warnings, which are about the oldest.
     resumed_after = 0 if request.backwards else request.after.revision
-    restore_warning = _resolve_start(store, request, resumed_after)
+    restore_warning = _restore_warning(store, request, resumed_after)
+    _resolve_start(store, request)
 
     make_response = partial(pb.ReadHistoryResponse, header=header, last_revision=request.to_revision)
     if restore_warning:
         yield make_response(warning=restore_warning)
 
     first_revision = max(request.from_revision, resumed_after)
-    ends_with_changes = False
-    async with aclosing(with_heartbeats(read_history(store, request, parts))) as batches:
+    # Pruning goes on during the read, so each response gets a fresh warning.
+    current_warning = partial(pruned_warning, store, first_revision, readable_ranges)
+    last_batch_had_changes = False
+    async with aclosing(with_heartbeats(read_history(store, request, readable_ranges))) as batches:
         async for changes in batches:  # None is a heartbeat
-            ends_with_changes = bool(changes)
-            yield make_response(changes=changes or (), warning=pruned_warning(store, first_revision, parts))
+            last_batch_had_changes = bool(changes)
+            yield make_response(changes=changes or (), warning=current_warning())
+
     # Pruning may be the reason why nothing more was found, and the client must then be told.
-    if not ends_with_changes:
-        warning = pruned_warning(store, first_revision, parts)
+    if not last_batch_had_changes:
+        warning = current_warning()
         if warning:
             yield make_response(warning=warning)
 
 
 async def follow_changes(
-    server: KvServer, request: pb.FollowRequest, parts: list[Bounds]
+    server: KvServer, request: pb.FollowRequest, readable_ranges: list[Bounds]
 ) -> AsyncGenerator[pb.FollowResponse, None]:
     """Stream the changes from a revision or a time on, until cancelled."""
     store = server.store
-    restore_warning = _resolve_start(store, request, resumed_after=0)
+    restore_warning = _restore_warning(store, request, resumed_after=0)
+    _resolve_start(store, request)
     if is_empty_range(request.key, request.range_end):
         raise invalid_argument(EMPTY_RANGE)
 
     if restore_warning:
         yield pb.FollowResponse(header=server.header_message(store.current_revision), warning=restore_warning)
-    async with aclosing(with_heartbeats(follow(server.hub, request, parts))) as responses:
+    async with aclosing(with_heartbeats(follow(server.hub, request, readable_ranges))) as responses:
         async for update in responses:
             response = update or pb.FollowResponse()  # a heartbeat is an empty response
             response.header.CopyFrom(server.header_message(store.current_revision))
             yield response
 
 
-def _resolve_start(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest, resumed_after: int) -> str:
-    """Raise the request's `from_revision` to its `from_time`. Return a warning about a restore, or ""."""
-    # The warnings are about the start as the client has given it.
+def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest, resumed_after: int) -> str:
+    """Return a warning if a restore affects the request, or "". Call this before `_resolve_start` changes the start."""
+    # The client may have seen changes that were lost, because they came after the backup.
     last_seen = max(request.from_revision - 1, resumed_after)
-    first_to_read = max(request.from_revision, resumed_after)  # a client may resume in the middle of a revision
     warning = skipped_warning(store, last_seen)
-    if not warning:
-        warning = snapshot_warning(store, first_to_read, request.from_time, request.user)
+    if warning:
+        return warning
 
+    # Changes that were restored from a snapshot file have no times or users, so a filter by either misses them.
+    requested_start = max(request.from_revision, resumed_after)  # a client may resume in the middle of a revision
+    return snapshot_warning(store, requested_start, request.from_time, request.user)
+
+
+def _resolve_start(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest) -> None:
+    """Move the request's `from_revision` past the revisions that are older than its `from_time`."""
     if request.from_time:
         request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
-    return warning
 
 
 def _resolve_end(store: MvccStore, request: pb.ReadHistoryRequest) -> None:

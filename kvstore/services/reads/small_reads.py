@@ -1,10 +1,12 @@
 """Serves a list of reads from the current state, in one turn of the event loop as far as that is quick.
 
+A `Read` is a RangeRequest, a read-only txn, or `bytes`. Bytes are the key of a *plain get*, which has no options.
+
 Three kinds of reads are left to background tasks:
 
-    long, or no memory for the response    LongReads takes them over
-    after TURN_BYTES_MAX of responses      they are served later, one in each turn of the loop
-    of rows that are not cached            they are served once threads have loaded the rows from the disk
+- A read that is long, or whose response finds no memory, goes to LongReads.
+- Once the responses exceed TURN_BYTES_MAX, the remaining reads are served later, one in each turn of the loop.
+- A read whose row is not cached is served once a thread has loaded that row from the disk.
 
 `arrived` is the time at which the reads came in, from which their latency is measured.
 """
@@ -55,10 +57,13 @@ class SmallReads:
         self._server = server
         self._background = background
         self._long_reads = LongReads(server, background)
-        self._pacing_lock = asyncio.Lock()
+        self._pacing_lock = asyncio.Lock()  # lets one postponed read run per turn, however many lists have some
 
     def serve(self, reads: Reads, arrived: float, *, assume_cached: bool = False) -> None:
-        """Serve the reads. With `assume_cached`, none is set aside to wait for the disk, so that none waits twice."""
+        """Serve the reads, a chunk at a time.
+
+        assume_cached: skip the check for a cold cache. Reads that come back here after that check must set it.
+        """
         store = self._server.store
         turn = _Turn(self._server.header(store.current_revision), arrived)
         start = 0
@@ -75,14 +80,17 @@ class SmallReads:
             self._background.start(self._serve_one_per_turn(turn.postponed, arrived))
         if turn.answered:
             now = Histogram.now()
-            RANGES[True].observe((now - turn.started) / len(reads), turn.answered)
-            REQUESTS["RANGE", True].observe(now - arrived, turn.answered)
+            succeeded = True
+            seconds_per_read = (now - turn.started) / len(reads)
+            RANGES[succeeded].observe(seconds_per_read, turn.answered)  # the time in the store
+            REQUESTS["RANGE", succeeded].observe(now - arrived, turn.answered)  # the whole latency
 
     def _serve_chunk(self, reads: Reads, turn: _Turn) -> None:
         """Serve some reads. The keys of their plain gets are fetched together, which is faster."""
         store = self._server.store
         has_auth = store.auth.enabled
-        prefetched = store.read_unexpired([key for _, key in reads if isinstance(key, bytes)])
+        plain_gets = [read for _, read in reads if isinstance(read, bytes)]
+        prefetched = store.read_unexpired(plain_gets)
         for call, request in reads:
             if call.cancelled:
                 continue
@@ -105,7 +113,7 @@ class SmallReads:
     def _try_reply(self, call: Call, request: Read, turn: _Turn) -> bool:
         """Serve one read. Returns False if it may be long, or if there is no memory for its response yet."""
         store = self._server.store
-        if isinstance(request, bytes):
+        if isinstance(request, bytes):  # a plain get that was not prefetched
             response = point_response(turn.header, store.get_unexpired(request))
         elif isinstance(request, RangeRequest):
             result = range_small(store, request)
@@ -142,7 +150,7 @@ class SmallReads:
             key = single_key(request)
             if key is None:  # a range, a past revision or a txn
                 self._long_reads.start(call, request, arrived)
-            elif store.engine.cold.is_in_memory(schema.LATEST + key) or not self._may_read(call, request):
+            elif store.engine.cold.is_in_memory(schema.LATEST + key) or self._will_be_refused(call, request):
                 at_once.append((call, request))
             else:
                 waiting.append((call, request))
@@ -151,8 +159,8 @@ class SmallReads:
             self._background.start(self._load_rows_and_serve(waiting, rows, arrived))
         self.serve(at_once, arrived, assume_cached=True)
 
-    def _may_read(self, call: Call, request: Read) -> bool:
-        """Whether the caller may read the keys.
+    def _will_be_refused(self, call: Call, request: Read) -> bool:
+        """Whether the caller lacks the permission for this read.
 
         This is checked before any wait for the disk, because a delayed refusal would reveal that the key exists.
         """
@@ -160,8 +168,8 @@ class SmallReads:
             if self._server.store.auth.enabled:
                 check_read(self._server.store.auth, self._server.auth.identify(call), request)
         except KvError:
-            return False
-        return True
+            return True
+        return False
 
     async def _load_rows_and_serve(self, reads: Reads, rows: list[bytes], arrived: float) -> None:
         try:

@@ -69,6 +69,11 @@ def register_changes(rpc: RpcServer, server: KvServer, writes: Writes) -> None:
 
 @final
 class ChangeMethod:
+    """Handles the calls of one method, such as Submit. A `request` is that method's protobuf message.
+
+    Two methods are special: CompleteMany makes several commands, and Retry first checks that its message still exists.
+    """
+
     def __init__(
         self,
         server: KvServer,
@@ -88,27 +93,31 @@ class ChangeMethod:
         features = self._server.features
         is_at_newest_level = features.has_level
         if is_at_newest_level:
-            self._admit(calls)
+            self._check_and_propose(calls)
         else:
-            features.when_enabled(TASKS, partial(self._admit, calls), partial(_fail_all, calls))
+            features.when_enabled(TASKS, partial(self._check_and_propose, calls), partial(_fail_all, calls))
 
-    def _admit(self, calls: list[Call]) -> None:
+    def _check_and_propose(self, calls: list[Call]) -> None:
         valid = parsed(calls, self._parse, self._prepare)
         fitting = admit_to_quota(self._server, valid, self._commands_of)
-        self._propose([(call, request) for call, request in fitting if self._admit_txns(call, request)])
 
-    def _admit_txns(self, call: Call, request: Any) -> bool:
-        """Return True if the request can be proposed at once. Otherwise fail it, or measure and propose it later."""
-        txns = txns_of(request)
-        if not txns:
-            return True
-        is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
-        if not self._writes.limits.check_or_fail(call, txns):
-            return False
-        if is_costly:
-            self._writes.limits.propose_if_affordable(call, txns, partial(self._propose, [(call, request)]))
-            return False
-        return True
+        limits = self._writes.limits
+        ready: list[tuple[Call, Any]] = []
+        for call, request in fitting:
+            txns = txns_of(request)
+            if not txns:
+                ready.append((call, request))
+                continue
+
+            # The txns are known to be valid. `check_txn` also tells whether one may read much.
+            is_costly = any(check_txn(txn, max_ops=None) for txn in txns)
+            if not limits.check_or_fail(call, txns):
+                continue
+            if is_costly:  # it is proposed alone, once its cost has been measured
+                limits.propose_if_affordable(call, txns, partial(self._propose, [(call, request)]))
+            else:
+                ready.append((call, request))
+        self._propose(ready)
 
     def _commands_of(self, request: Any) -> list[pb.TaskCommand]:
         if isinstance(request, pb.TaskCompleteManyRequest):
@@ -158,7 +167,7 @@ class ChangeMethod:
 
         # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
         # the attempts' fencing tokens already make retries safe.
-        answer = Completions(len(commands), done).answer
+        answer = Completions(len(commands), done).answer  # collects the results, and responds after the last
         proposals = []
         for position, command in enumerate(commands):
             raw = command.SerializeToString()
@@ -185,8 +194,9 @@ def _prepare_set_schedule(server: KvServer, request: pb.TaskSetScheduleRequest) 
 
 
 def _replaced_schedule(store: MvccStore, schedule: pb.TaskSchedule) -> pb.TaskSchedule | None:
+    """Return the stored schedule that this one replaces, or None if it is new."""
     rows = TaskRows(store)
-    # A schedule whose name was taken is stored under its name and queue.
+    # A schedule is stored under its name and queue if another queue had taken the name, and else under its name alone.
     stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
     if stored is None:
         stored = read_schedule(rows, schedule.name)
@@ -197,18 +207,19 @@ def _replaced_schedule(store: MvccStore, schedule: pb.TaskSchedule) -> pb.TaskSc
 
 
 def _check_redeliverable(store: MvccStore, who: Identity, task_id: str) -> None:
-    """Raise KvError for a dead letter whose message is gone."""
+    """Raise KvError if the task is a dead letter (a subscription's failed message) that the history no longer has."""
     status = read_status(store, task_id)
     if status is None or status.state != TaskState.FAILED:
         return
     offset = message_offset(task_id)
     if offset is None or not is_subscription(status.task.queue):
         return
-    revision, sub = offset
+    revision, sub = offset  # `sub` is the position of the change within its revision
     if sub == GAP_SUB:
         return  # this dead letter reports a range of pruned messages, and has no message of its own
-    if refuse_reading_task(store.auth, who, status.task, store) is not None:
-        return  # leave this user to the permission check of apply, since the error below reveals something
+    may_read = refuse_reading_task(store.auth, who, status.task, store) is None
+    if not may_read:
+        return  # apply checks this user's permissions; the error below would reveal that the dead letter exists
 
     event = store.get(schema.event_row(revision, sub))
     if event is None or is_erased(event):

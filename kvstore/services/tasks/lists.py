@@ -3,7 +3,8 @@
 A list has one of two orders:
 
     newest first   page_by_time.py reads the index of tasks. Only this order can filter by name, parent, time and text.
-    by id          page_by_id.py reads the tasks themselves. To avoid reading all, it gets only the `Candidates`.
+    by id          page_by_id.py reads the tasks themselves. To avoid reading all, it gets only the `Candidates`:
+                   some ids and some id prefixes, which together cover all tasks that can match.
 
 If a task's id is already taken in another queue, the task is stored under a *qualified* id: "order-1" then becomes
 "kvstore/id/QUEUE_HASH/order-1". The prefix "order-" must find both.
@@ -11,7 +12,7 @@ If a task's id is already taken in another queue, the task is stored under a *qu
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
@@ -19,6 +20,7 @@ from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import qualifier_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
@@ -36,7 +38,7 @@ from kvstore.services.tasks.listing.cursors import Cursors
 from kvstore.services.tasks.listing.page import LISTED_MAX, ListQuery, Page, queue_permissions
 from kvstore.services.tasks.listing.page_by_id import IdScan
 from kvstore.services.tasks.listing.page_by_time import NewestFirstScan
-from kvstore.services.tasks.listing.search import id_at, search
+from kvstore.services.tasks.listing.search import SeriesHead, id_at, search
 from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks.admission.permissions import refuse_reading_queue
 from kvstore.state.tasks.commands.indexing import has_index
@@ -52,8 +54,9 @@ POLL_SECONDS: Final = 0.25
 # How many times a request polls for the index to be complete. A small store is indexed within that time.
 INDEX_POLLS: Final = 4
 
-# The prefixes under which the index sorts finished tasks by name. It keeps the tasks that may be pruned apart.
-_FINISHED_BY_NAME: Final = [index.state_rows(state) + index.BY_NAME for state in (DONE + index.PRUNABLE, DONE, FAILED)]
+_DONE_AND_PRUNABLE: Final = DONE + index.PRUNABLE  # the index has a separate state for done tasks that may be pruned
+# The prefixes under which the index sorts finished tasks by name.
+_FINISHED_BY_NAME: Final = [index.state_rows(state) + index.BY_NAME for state in (_DONE_AND_PRUNABLE, DONE, FAILED)]
 
 
 @final
@@ -79,13 +82,13 @@ class Lists:
             response = await self._newest_first(query)
         else:
             response = await self._by_id(query)
-        check_unchanged(self._server, auth)
+        check_unchanged(self._server, auth)  # if the permissions have changed meanwhile, the client must retry
         return response
 
     # From the index
 
     async def _newest_first(self, query: ListQuery) -> TaskListResponse:
-        check(self._store.auth.refuse_stale(query.who))
+        check(self._store.auth.refuse_stale(query.who))  # an outdated identity must get an error, not an empty list
         may_read = queue_permissions(self._store.auth, query.who)
         await self._wait_for_index()
         scan = NewestFirstScan(query, matches=partial(_matches, query.request))
@@ -105,16 +108,23 @@ class Lists:
         async with search(self._server) as task_index:
             for prefix in _FINISHED_BY_NAME:
                 for newest in task_index.stored_series(prefix):  # one task for each name and queue
-                    rows = TaskRows(self._store)
-                    id_ = id_at(newest.position)
-                    is_listed = may_read(newest.queue) and not is_subscription(newest.queue)
-                    if is_listed and queue_of(rows, id_) == newest.queue:  # the task may have been deleted since
-                        names.add(read_options(rows, id_).name)
+                    name = self._visible_name(newest, may_read)
+                    if name is not None:
+                        names.add(name)
                     if len(names) > LISTED_MAX or call.cancelled:
-                        break
+                        break  # each remaining prefix then stops after its first task
                     await budget.pause_if_spent()
         check_unchanged(self._server, auth)
         return TaskNamesResponse(names=sorted(names)[:LISTED_MAX], more=len(names) > LISTED_MAX)
+
+    def _visible_name(self, head: SeriesHead, may_read: Callable[[str], bool]) -> str | None:
+        """Return the name of a task in the index, or None if the task is hidden, is a message, or has been deleted."""
+        if not may_read(head.queue) or is_subscription(head.queue):
+            return None
+        rows = TaskRows(self._store)
+        id_ = id_at(head.position)
+        still_exists = queue_of(rows, id_) == head.queue
+        return read_options(rows, id_).name if still_exists else None
 
     async def _wait_for_index(self) -> None:
         """Wait briefly until the index is built. Raises KvError."""
@@ -132,29 +142,38 @@ class Lists:
     async def _by_id(self, query: ListQuery) -> TaskListResponse:
         scan = IdScan(query, self._cursors, matches=partial(_matches, query.request))
         candidates = await CandidateFinder(query, ids_max=SORTED_MAX).find()
-        return await scan.run(partial(self._read_candidates, query.request, candidates))
+        reader = _CandidateReader(self._store, query.request, candidates)
+        return await scan.run(reader.read)
 
-    def _read_candidates(
-        self, request: TaskListRequest, candidates: Candidates, after: str, count: int
-    ) -> list[TaskStatus]:
+
+@final
+class _CandidateReader:
+    """Reads the candidates of one request from the store, in id order."""
+
+    def __init__(self, store: MvccStore, request: TaskListRequest, candidates: Candidates) -> None:
+        self._store = store
+        self._state = request.state
+        self._candidates = candidates
+
+    def read(self, after: str, count: int) -> list[TaskStatus]:
         """Return the next batch of candidates after the id `after`. An empty batch means that there are no more."""
-        by_prefix = self._read_prefixes(request, candidates.prefixes, after, count)
-        by_id = self._read_ids(candidates.ids, after, count)
+        by_prefix = self._read_prefixes(after, count)
+        by_id = self._read_ids(after, count)
         return _merge_by_id(by_prefix, by_id)
 
-    def _read_prefixes(
-        self, request: TaskListRequest, prefixes: Sequence[str], after: str, count: int
-    ) -> list[TaskStatus]:
-        for prefix in prefixes:
+    def _read_prefixes(self, after: str, count: int) -> list[TaskStatus]:
+        """Return a batch from the first prefix that has tasks left. The prefixes are sorted."""
+        for prefix in self._candidates.prefixes:
             is_exhausted = prefix < after[: len(prefix)]  # the list is past all ids with this prefix
             if is_exhausted:
                 continue
-            batch = list_tasks(self._store, after, count, prefix, request.state)
+            batch = list_tasks(self._store, after, count, prefix, self._state)
             if batch:
                 return batch
         return []
 
-    def _read_ids(self, ids: Sequence[str], after: str, count: int) -> list[TaskStatus]:
+    def _read_ids(self, after: str, count: int) -> list[TaskStatus]:
+        ids = self._candidates.ids
         page = Page(count)
         for id_index in range(bisect_right(ids, after), len(ids)):
             status = read_status(self._store, ids[id_index])

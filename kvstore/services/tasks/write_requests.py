@@ -9,7 +9,7 @@ the other tasks, which name it in `then`.
 Repeated fields are copied with `[:]`, because a list is faster to iterate than protobuf's container.
 """
 
-from typing import Any, Final
+from typing import Final
 
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.task_rules import (
@@ -79,18 +79,20 @@ def prepare_complete(max_ops: int, request: TaskCompleteRequest) -> None:
 def _prepare_checkpoint(request: TaskCompleteRequest) -> None:
     """Validate a checkpoint, which appends an entry to the journal of a workflow run, or drops entries."""
     checkpoint = request.checkpoint
-    entry = request.checkpoint.entry
     if not checkpoint.HasField("entry"):
         has_other_writes = bool(request.tasks or txns_of(request))
         if has_other_writes or len(checkpoint.drop) > DROPPED_MAX:
             raise bad_request(f"a checkpoint without an entry can only drop up to {DROPPED_MAX} entries")
         return
 
+    entry = checkpoint.entry
     is_written_by_workers = is_record(entry)
     if checkpoint.drop or not is_written_by_workers:
         raise bad_request("a checkpoint can either drop entries, or append one of a kind that workers write")
     if entry.kind == JournalEntry.CHILD and len(request.tasks) != 1:
         raise bad_request("an entry of the kind CHILD needs exactly one task")
+
+    # The limits on the fields of an entry.
     check_name("the key of a journal entry", entry.key)
     check_size("the name of a journal entry", entry.name, FUNCTION_BYTES_MAX)
     if checkpoint.is_status:
@@ -98,6 +100,7 @@ def _prepare_checkpoint(request: TaskCompleteRequest) -> None:
     if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
         raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
 
+    # Remove what must not be stored.
     entry.DiscardUnknownFields()
     entry.error = shorten(entry.error, ERROR_LENGTH_MAX)
     entry.user = ""  # only the cluster may set this field
@@ -114,17 +117,20 @@ def prepare_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> Non
     writing_attempts: list[TaskCompleteRequest] = []
     txns: list[AnyTxn] = []
     for attempt in attempts:
-        if attempt.HasField("txn") or attempt.HasField("keys_txn"):
-            writing_attempts.append(attempt)
+        has_txn = attempt.HasField("txn") or attempt.HasField("keys_txn")
+        if has_txn:
             txns += txns_of(attempt)
-        elif attempt.tasks or attempt.HasField("checkpoint"):
+        if has_txn or attempt.tasks or attempt.HasField("checkpoint"):
             writing_attempts.append(attempt)
 
-    check_total_op_count(txns, max_ops)
+    check_total_op_count(txns, max_ops)  # all txns of the request share one limit
     if writing_attempts:
         _check_batch_limits(writing_attempts)
+
+    # `is_ack` promises plain acknowledgements, which go to the log without any data.
     if request.is_ack and (writing_attempts or any(attempt.result for attempt in attempts)):
         raise bad_request("with is_ack, attempts cannot have a result, a transaction, tasks or a checkpoint")
+
     for attempt in writing_attempts:
         prepare_complete(max_ops, attempt)
 
@@ -138,10 +144,14 @@ def _check_batch_limits(writing_attempts: list[TaskCompleteRequest]) -> None:
         raise bad_request("a checkpoint that drops entries needs a call of Complete to itself")
 
 
-def txns_of(request: Any) -> list[AnyTxn]:
+def txns_of(request: object) -> list[AnyTxn]:
     """Return the transactions on keys that a task request carries."""
-    carriers = [request]
-    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:  # an acknowledgement has no transaction
-        attempts = request.attempts[:]
-        carriers = [attempt for attempt in attempts if attempt.HasField("txn") or attempt.HasField("keys_txn")]
-    return [txn for txn in map(txn_of, carriers) if txn is not None]
+    if not isinstance(request, TaskCompleteManyRequest):
+        only_txn = txn_of(request)
+        return [] if only_txn is None else [only_txn]
+    if request.is_ack:  # an acknowledgement has no transaction
+        return []
+
+    attempts = request.attempts[:]
+    attempts_with_txn = [attempt for attempt in attempts if attempt.HasField("txn") or attempt.HasField("keys_txn")]
+    return [txn for txn in map(txn_of, attempts_with_txn) if txn is not None]

@@ -31,7 +31,7 @@ from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, next_rev
 from kvstore.state.topics.gaps import row_after
 
 WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
-FED_MAX: Final = 500  # maximum number of messages that are fed to a queue in one log entry
+FED_MAX: Final = 500  # maximum number of messages that a `Feed` proposes in one log entry
 DEFERRED_MAX: Final = 64  # maximum deferred keys per group; each queue change rewrites their offsets
 IDLE_REVISIONS_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
 READS_MAX: Final = 16  # maximum number of subscriptions reading events at once; each holds values in memory
@@ -64,7 +64,10 @@ class DispatcherRegistry:
 
 @final
 class Dispatcher:
-    """Fills the queue of one consumer group, until a proposal fails."""
+    """Fills the queue of one consumer group, until a proposal fails.
+
+    It decides when to dispatch, and how much. Its `Feed` does the reading and proposing.
+    """
 
     def __init__(self, registry: DispatcherRegistry, queue_name: str, subscription: Subscription) -> None:
         self._registry = registry
@@ -74,12 +77,12 @@ class Dispatcher:
         self._subscription = subscription  # a reference into the ledger, so apply keeps it up to date
         self._feed = Feed(self._server, queue_name, subscription, registry.read_slots, full_batch=FED_MAX)
 
-        # Each deferred key may have filled a whole window before it was deferred.
+        # The messages of deferred keys are exempt from the window. Each such key may have filled a whole window.
         self._window = Window(self._ledger, queue_name, size=WINDOW, exempt_max=DEFERRED_MAX * WINDOW)
         # DEFERRED_MAX keys with this many messages each fill the window. A key with one message blocks nothing.
         busy_key_messages = max(WINDOW // DEFERRED_MAX, 2)
         self._stalls = StallDetector(self._ledger, queue_name, threshold=busy_key_messages)
-        self._room_or_stall = asyncio.Event()
+        self._room_or_stall = asyncio.Event()  # wakes `_wait_for_room`, which then finds out which of the two it is
 
         self._deferral = KeyDeferral(
             self._server, self._feed, self._stalls, registry.awaited_messages, keys_max=DEFERRED_MAX
@@ -101,6 +104,7 @@ class Dispatcher:
     async def _follow_group(self) -> None:
         subscription = self._subscription
         start_revision = next_revision(subscription.place)
+        # A span is a run of new revisions. It is empty if none of them changes the subscribed keys.
         spans = new_spans(self._server.hub, subscription.key, subscription.range_end, start_revision)
         async with aclosing(spans):
             async for span in spans:
@@ -130,6 +134,7 @@ class Dispatcher:
 
     async def _propose_batch(self, messages: list[Message]) -> int:
         """Propose as many messages as fit, skipping those of deferred keys. Return how many it proposed or skipped."""
+        # Offsets have no order of their own, so their rows in the history are compared.
         is_outdated = row_after(messages[0].place) <= row_after(self._subscription.place)
         if is_outdated:  # the offset has moved past these messages since they were read
             raise OFFSET_ADVANCED.fresh()
@@ -138,7 +143,7 @@ class Dispatcher:
         batch_size = min(room, self._feed.batch_size_max())
 
         batch: list[Message] = []
-        handled_count = 0
+        handled_count = 0  # includes the skipped messages, since the offset moves past them too
         for message in messages:
             if message.order not in deferred_digests:
                 if len(batch) == batch_size:
@@ -154,7 +159,8 @@ class Dispatcher:
     def _room(self) -> int:
         """Return how many more messages the queue can take."""
         deferred_messages = self._deferral.queued_messages
-        if self._feed.backpressure.poll_suspended(deferred_messages):
+        must_save_space = self._feed.backpressure.poll_suspended(deferred_messages)  # for the store or for a quota
+        if must_save_space:
             return 0
         return self._window.room(deferred_messages)
 
@@ -165,8 +171,8 @@ class Dispatcher:
         """If the window is full, wait until half of it is free, or until relieving a stall has made any room."""
         if self._room() > 0:
             return
-        self._stalls.restart()
-        self._window.shrink()
+        self._stalls.restart()  # the queue has been refilled, so its earlier lengths say nothing about a stall
+        self._window.shrink()  # take back the growth that an earlier stall no longer needs
 
         with self._registry.waiting(self._queue_name, self):
             while not self._is_half_free():
@@ -211,9 +217,11 @@ class Dispatcher:
 
     def _try_growing_window(self) -> bool:
         """Grow the window if the stall persists. Return whether that has made room."""
-        if not self._stalls.is_backing_off:
-            return False  # reading the queue took so long that the next try is due already
-        if not self._stalls.is_barely_draining or self._is_half_free():
+        is_next_try_due = not self._stalls.is_backing_off  # the backoff ran out while the queue was being read
+        if is_next_try_due:
+            return False
+        is_still_stalled = self._stalls.is_barely_draining and not self._is_half_free()
+        if not is_still_stalled:
             return False
         self._window.grow()
         return self._room() > 0

@@ -3,6 +3,9 @@
 Each proposal adds a batch and advances the group's offset. A batch may be proposed twice, if two members believe that
 they lead or a response was lost. Apply accepts only one batch from each offset.
 
+The group's *dispatcher* (dispatch.py) runs on the leader, and decides when to read and propose. It may *defer* a slow
+key, which then gets an offset of its own, so that the group can go ahead without it.
+
 An offset is a `Place`. `row_after(offset)` is the row of the history at which reading continues, and offsets are
 compared by these rows.
 """
@@ -42,6 +45,8 @@ class _Version(NamedTuple):
 
 @final
 class Feed:
+    """Reads and proposes for one dispatcher, which must hold `offsets_lock` while it calls `propose`."""
+
     def __init__(
         self,
         server: KvServer,
@@ -71,7 +76,12 @@ class Feed:
     async def read(
         self, key_range: KeyRange, offset: Place, start_row: bytes, end_row: bytes, *, is_urgent: bool = False
     ) -> tuple[list[Message], bytes]:
-        """Read one chunk of the history after `offset`. Return its messages, and the row at which to continue."""
+        """Read the first chunk of the rows [start_row, end_row). Return its messages, and the row at which to continue.
+
+        key_range: `self.key_range`, or the part of it in which a deferred key lies.
+        offset: that of the group or of the deferred key. Rows up to it are skipped, unless its revision is 0 (unset).
+        is_urgent: read without first giving other tasks a turn.
+        """
         async with self._read_slots:
             if not is_urgent:
                 await asyncio.sleep(0)  # yield, so that the subscriptions do not all read in one turn of the loop
@@ -94,18 +104,20 @@ class Feed:
         """
         subscription = self.subscription
         self.check_version()
-        feed = TasksFeed(
+        old_offset = subscription.place
+        # Apply refuses the command unless `id`, `after` and `deferrals` still match the subscription.
+        command = TasksFeed(
             queue=self._queue_name,
             id=subscription.id,
-            after=subscription.place,
-            place=max(new_offset, subscription.place, key=row_after),  # retention may have moved the offset further
+            after=old_offset,
+            place=max(new_offset, old_offset, key=row_after),  # retention may have moved the offset further
             changes=messages,
-            deferrals=subscription.deferrals,
+            deferrals=subscription.deferrals,  # the version number of the list of deferred keys
             deferred=None if deferred_keys is None else DeferredKeys(keys=deferred_keys),
         )
-        await self._server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
+        await self._server.propose_one(Op.TASK, TaskCommand(feed=command).SerializeToString())
         if deferred_keys is not None:  # apply has counted this dispatcher's own update
-            self._expected_version = self._expected_version._replace(deferrals=feed.deferrals + 1)
+            self._expected_version = self._expected_version._replace(deferrals=command.deferrals + 1)
 
     def check_version(self) -> None:
         """Raise KvError if a seek, a gap or an earlier dispatcher's late proposal has changed the subscription."""

@@ -1,6 +1,6 @@
 """Handles SetSubscription and SetOrderedSubscription, which create, change or seek a subscription.
 
-    validate --> adapt to an old feature level --> propose --> reply, perhaps with a warning
+    check and complete --> adapt to an old feature level --> propose --> reply, perhaps with a warning
 
 A request with `keep` comes from a consumer that connects: it creates a missing subscription, and keeps an existing one.
 
@@ -26,6 +26,7 @@ from kvstore.services.topics.catalog import Catalog
 from kvstore.services.topics.definitions import clear_cluster_fields, normalize
 from kvstore.services.topics.start_position import resolve_start
 from kvstore.services.topics.warning import warning_for
+from kvstore.state.applier import AppliedResult
 from kvstore.state.tasks.admission.permissions import (
     refuse_command_basic,
 )
@@ -46,7 +47,7 @@ class SubscriptionSetter:
         await self.set(call, request)
 
     async def set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        await self._validate(call, request)
+        await self._check_and_complete(call, request)
         if self._is_old_level:
             if _is_ordered_subscriber_connecting(request):
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())  # it stays unregistered
@@ -58,7 +59,7 @@ class SubscriptionSetter:
     def _is_old_level(self) -> bool:
         return self._server.store.feature_level < schema.LEVEL_DELIVERY
 
-    async def _validate(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+    async def _check_and_complete(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         """Check the request, and fill in its keys and its start revision. Raises KvError."""
         subscription = request.subscription
         request.DiscardUnknownFields()
@@ -67,7 +68,9 @@ class SubscriptionSetter:
             await self._server.features.require(CONSUMER_GROUPS)
 
         has_start = bool(request.from_time or request.from_revision)
-        needs_current_state = has_start or bool(foreign_syntax(subscription.pattern)) or self._is_old_level
+        has_foreign_wildcards = bool(foreign_syntax(subscription.pattern))  # those of another message broker
+        # Any other request has no start to resolve and no doubtful pattern, and apply checks its permissions.
+        needs_current_state = has_start or has_foreign_wildcards or self._is_old_level
         if needs_current_state:
             await self._server.linearizable()
             # Check the permissions first, because the other errors reveal something about the keys.
@@ -89,19 +92,26 @@ class SubscriptionSetter:
             return
         if self._catalog.is_unregistered(subscription.name):
             return  # its pattern is unknown, and is assumed to be unchanged
-        problem = foreign_syntax(subscription.pattern)
-        if problem and not self._has_topic(subscription):
-            raise bad_request(problem)
+        error_text = foreign_syntax(subscription.pattern)
+        if error_text and not self._has_topic(subscription):
+            raise bad_request(error_text)
 
     def _has_topic(self, subscription: Subscription) -> bool:
         """Whether there is a topic with exactly the name of the pattern."""
-        if not subscription.key.endswith(subscription.pattern.encode() + b"/"):
+        # The key prefix ends before the pattern's first wildcard, so it has the whole pattern only if there is none.
+        is_literal_pattern = subscription.key.endswith(subscription.pattern.encode() + b"/")
+        if not is_literal_pattern:
             return False
         scan = self._server.store.scan_latest(subscription.key, subscription.range_end)
         # A scan stops early if it meets many keys of a revoked lease. Those keys also show that the topic exists.
         return bool(scan.rows(1)) or not scan.done
 
     async def _adapt_to_old_level(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
+        """Make the request and a cluster below LEVEL_DELIVERY fit each other.
+
+        For an ordered subscription, the cluster moves to the newest level, or the call fails if it cannot. For a
+        consumer group, the request is rewritten for the old level.
+        """
         name = request.subscription.name
         changes_unregistered = not request.keep and self._catalog.is_unregistered(name)
         if request.subscription.is_ordered or changes_unregistered:
@@ -122,18 +132,22 @@ class SubscriptionSetter:
         server = self._server
         name = request.subscription.name
         command = TaskCommand(set_subscription=request)
+        # At old feature levels, apply skips some checks, so they are made here.
         check_for_old_levels(server.store, server.tasks.ledger, command, server.auth.identify(call))
         warning = warning_for(server.store, request, self._catalog.get(name))
 
         [result] = await self._catalog.propose(call, command)
+        # A seek discards the queued messages in the background. A list right after the reply should not show them.
         await self._catalog.wait_for_old_messages_removed(name)
+        call.reply(self._encode_response(name, result, warning))
 
-        # Concatenated protobuf messages are parsed as one.
-        response = server.header(result.revision)
+    def _encode_response(self, name: str, result: AppliedResult, warning: str) -> bytes:
+        """Join the encoded parts of the response. Concatenated protobuf messages are parsed as one."""
+        response = self._server.header(result.revision)
         if result.body:  # only an ordered subscription's result has one
             response += result.body + self._encode_pause(name)
         response += pb.TaskSetSubscriptionResponse(warning=warning).SerializeToString()
-        call.reply(response)
+        return response
 
     def _encode_pause(self, name: str) -> bytes:
         """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""

@@ -69,12 +69,14 @@ class SubscriptionService:
         check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
         await self._server.features.require(CONSUMER_GROUPS)
         if self._catalog.is_unregistered(request.name):
+            # Only from LEVEL_DELIVERY on can apply delete an ordered subscription, so the level may have to rise.
             await self._catalog.require_permission_and_ordered_support(call, request.name)
 
-        apply_removes_unfinished = self._server.store.feature_level >= schema.LEVEL_DELIVERY
+        # From LEVEL_DELIVERY on, the command itself removes all messages but the dead letters (the failed ones). Any
+        # other message that exists afterwards may belong to a new subscription with the same name, and must stay.
+        leaves_only_dead_letters = self._server.store.feature_level >= schema.LEVEL_DELIVERY
         await self._catalog.propose(call, TaskCommand(delete_subscription=request))
-        # Cancel only what apply leaves. Any other message may belong to a new subscription with the same name.
-        await self._cancel_messages(call, request.name, only_dead_letters=apply_removes_unfinished)
+        await self._cancel_messages(call, request.name, only_dead_letters=leaves_only_dead_letters)
         await self._catalog.wait_for_old_messages_removed(request.name)
         self._tasks.reply(call, pb.TaskDeleteSubscriptionResponse())
 
@@ -112,22 +114,30 @@ class SubscriptionService:
         if not 0 <= request.after.revision < schema.REVISION_MAX:
             raise bad_request(f"there is no revision {request.after.revision}")
         await self._server.linearizable()
+        queue = SUBSCRIPTION_QUEUE + request.name
+        subscription = self._ordered_subscription_for(call, queue)
+
+        # If the subscription would resume at a pruned revision, move it past those, and record any gap.
+        retention = self._server.history.subscriptions
+        if retention.is_behind(subscription):
+            await retention.catch_up(queue)
+
+        # Take the later offset, since the subscriber may have read further than it has stored.
+        stored_offset = offset_of(self._server.store, subscription)
+        offset = max(stored_offset, request.after, key=row_after)  # offsets are compared by their rows in the history
+        gap = subscription.gap if has_open_gap(subscription, offset) else None
+        self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(subscription, offset), gap=gap))
+
+    def _ordered_subscription_for(self, call: Call, queue: str) -> Subscription:
+        """Return the queue's ordered subscription. Raises KvError if there is none, or the caller may not use it."""
         store = self._server.store
         ledger = self._server.tasks.ledger
-        queue = SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
             check(refuse_taking_tasks(store.auth, self._server.auth.identify(call), [queue], ledger))
         subscription = ledger.subscriptions.get(queue)
         if subscription is None or not subscription.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
-
-        retention = self._server.history.subscriptions
-        if retention.is_behind(subscription):
-            await retention.catch_up(queue)
-        # Take the later offset, since the subscriber may have read further than it has stored.
-        offset = max(offset_of(store, subscription), request.after, key=row_after)
-        gap = subscription.gap if has_open_gap(subscription, offset) else None
-        self._tasks.reply(call, pb.TaskSkipPrunedResponse(from_revision=resume_revision(subscription, offset), gap=gap))
+        return subscription
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()
@@ -138,10 +148,12 @@ class SubscriptionService:
         def is_listed(name: str) -> bool:
             return name > request.after and refuse_reading_queue(table, who, SUBSCRIPTION_QUEUE + name) is None
 
+        # Get the subscriptions with their counts of unread messages. One beyond the page shows that there are more.
         subscriptions = await self._lag.measure(is_listed, PAGE + 1)
-        check_unchanged(self._server, table)
+        check_unchanged(self._server, table)  # if the permissions have changed meanwhile, the client must retry
         for subscription in subscriptions:
-            if table.refuse_read(who, subscription.key, subscription.range_end) is not None:
+            may_read_keys = table.refuse_read(who, subscription.key, subscription.range_end) is None
+            if not may_read_keys:
                 _hide_keys(subscription)
         response = pb.TaskSubscriptionsResponse(subscriptions=subscriptions[:PAGE], more=len(subscriptions) > PAGE)
         self._tasks.reply(call, response)

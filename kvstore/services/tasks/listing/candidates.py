@@ -3,7 +3,8 @@
 The candidates include every task that matches, and may include others. The list checks filters and permissions itself.
 
 If a task's id is already taken in another queue, the task is stored under a *qualified* id: "order-1" then becomes
-"kvstore/id/QUEUE_HASH/order-1". The prefix "order-" must find both, so it is also looked up in the index of *aliases*.
+"kvstore/id/QUEUE_HASH/order-1". Its *alias* is the id that was submitted, "order-1". The prefix "order-" must find both
+tasks, so it is also looked up in the index of aliases.
 
 The messages of a subscription are tasks too. Neither the index of tasks nor that of aliases covers them, but their ids
 begin with the subscription's name, as in "mail/17.0".
@@ -51,17 +52,21 @@ class CandidateFinder:
             return Candidates(prefixes=_message_prefixes([self._request.queue]))
         if self._lists_all_queues() or not self._has_index():
             return _ALL_TASKS
-        return await self._in_readable_queues()
+        return await self._from_task_index()
 
     def _lists_all_queues(self) -> bool:
+        """Whether the request names no queue, and the user may read every queue."""
         if self._request.queue:
             return False
-        return self._store.auth.refuse_read(self._query.who, QUEUE_KEYS, schema.after(QUEUE_KEYS)) is None
+        permission_error = self._store.auth.refuse_read(self._query.who, QUEUE_KEYS, schema.after(QUEUE_KEYS))
+        return permission_error is None
 
     def _has_index(self) -> bool:
         return has_index(self._ledger.totals, self._store.feature_level)
 
-    async def _in_readable_queues(self) -> Candidates:
+    async def _from_task_index(self) -> Candidates:
+        """Find the tasks of the request's queue, or of all readable queues if it names none."""
+
         def is_wanted(queue: str) -> bool:
             return self._may_read(queue) and not is_subscription(queue)
 
@@ -75,13 +80,14 @@ class CandidateFinder:
         return Candidates(ids, _message_prefixes(readable_queues))
 
     async def _with_prefix(self, prefix: str) -> Candidates:
-        if prefix.startswith(QUALIFIED_ID):  # the prefix is that of the stored ids
+        """Find the tasks whose submitted ids begin with `prefix`, whether they are stored as qualified or not."""
+        if prefix.startswith(QUALIFIED_ID):  # the request asks for the qualified form itself
             return Candidates(prefixes=[prefix])
-        if self._request.queue:
+        if self._request.queue:  # in one queue, there is only one qualified form
             return Candidates(prefixes=sorted([prefix, qualified(self._request.queue, prefix)]))
 
         ids = await self._qualified_ids(prefix)
-        if ids is None:
+        if ids is None:  # scan all qualified ids instead
             return Candidates(prefixes=sorted([prefix, QUALIFIED_ID]))
         qualified_prefixes = await self._qualified_message_prefixes(prefix)
         return Candidates(ids, sorted([prefix, *qualified_prefixes]))
@@ -91,8 +97,8 @@ class CandidateFinder:
         if not self._has_index():
             return None
         rows = TaskRows(self._store)
-        row_prefix, _ = read_aliases(rows, prefix)  # the row of an alias ends in ID 0x00 QUEUE
-        low = row_prefix.removesuffix(b"\0")  # without the terminator, it covers longer ids too
+        # The row of an alias ends in ALIAS 0x00 QUEUE. Without the zero byte, the scan covers longer aliases too.
+        low = read_aliases(rows, prefix).row_prefix.removesuffix(b"\0")
         aliases = rows.scan(low, schema.after(low), self._ids_max + 1)
         if len(aliases) > self._ids_max:
             return None
@@ -101,7 +107,8 @@ class CandidateFinder:
         budget = self._store.budget()
         for row, _value in aliases:
             id_suffix, _separator, queue = row.removeprefix(low).decode().partition("\0")
-            if queue and self._may_read(queue):
+            is_summary_row = not queue  # each alias also has a row that only counts its tasks
+            if not is_summary_row and self._may_read(queue):
                 ids.append(qualified(queue, prefix + id_suffix))
             await budget.pause_if_spent()
         return sorted(ids)
@@ -123,10 +130,11 @@ def _may_have_messages_with(queue: str, prefix: str) -> bool:
     """For the queue of the subscription "mail", this is true of the prefixes "ma" and "mail/17"."""
     if not is_subscription(queue):
         return False
-    common_prefix = queue.removeprefix(SUBSCRIPTION_QUEUE) + "/"
-    return common_prefix.startswith(prefix) or prefix.startswith(common_prefix)
+    id_start = queue.removeprefix(SUBSCRIPTION_QUEUE) + "/"
+    return id_start.startswith(prefix) or prefix.startswith(id_start)
 
 
 def _message_prefixes(queues: Iterable[str]) -> list[str]:
+    """Return how the ids of messages begin, for those of the queues that belong to subscriptions."""
     names = [queue.removeprefix(SUBSCRIPTION_QUEUE) for queue in queues if is_subscription(queue)]
     return sorted([prefix for name in names for prefix in message_prefixes(name)])

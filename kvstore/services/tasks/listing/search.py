@@ -10,7 +10,10 @@ with the name "send" in the queue "mail". Within a series, the newest task comes
 name, the series of each state and each queue are merged by position.
 
 Finished tasks that may be pruned are stored under the number of their state plus PRUNABLE. Running tasks have no rows,
-and are taken from the ledger in memory.
+and are taken from the *ledger*, which is the state of the queues in memory.
+
+A queue that has drained leaves many deleted rows behind, and looking for a row among them is slow. So where the ledger
+knows how many tasks a queue has, a read counts the rows, and stops at the last one.
 """
 
 import asyncio
@@ -60,6 +63,17 @@ class SeriesHead(NamedTuple):
     position: bytes
 
 
+def _series(stored_state: int, selection: bytes, queue: str, rows_max: int) -> _Series:
+    return _Series(schema.TASK + index.series(stored_state, selection, queue), queue, rows_max)
+
+
+def _parse_row(row: bytes) -> SeriesHead:
+    queue_end = row.index(b"\0", _QUEUE_START)
+    position_start = queue_end + 1
+    queue = row[_QUEUE_START:queue_end].decode()
+    return SeriesHead(prefix=row[:position_start], queue=queue, position=row[position_start:])
+
+
 @final
 class Search:
     """The tasks of one queue or of all queues, in one state or in all states."""
@@ -78,29 +92,28 @@ class Search:
     def close(self) -> None:
         self._view.close()
 
-    def _first_row(self, low: bytes, high: bytes) -> bytes | None:
-        return self._view.scan(low, high).first()
+    def _first_row(self, start_row: bytes, end_row: bytes) -> bytes | None:
+        return self._view.scan(start_row, end_row).first()
 
     def stored_series(self, common_prefix: bytes) -> Iterator[SeriesHead]:
         """Yield the head of each series whose rows begin with `common_prefix`."""
-        low = schema.TASK + common_prefix
-        high = schema.after(schema.TASK + common_prefix)
-        while (row := self._first_row(low, high)) is not None:
-            separator = row.index(b"\0", _QUEUE_START)
-            queue = row[_QUEUE_START:separator].decode()
-            yield SeriesHead(prefix=row[: separator + 1], queue=queue, position=row[separator + 1 :])
-            low = row[:separator] + b"\x01"  # skips the rest of the series
+        start_row = schema.TASK + common_prefix
+        end_row = schema.after(start_row)
+        while (row := self._first_row(start_row, end_row)) is not None:
+            head = _parse_row(row)
+            yield head
+            start_row = schema.after(head.prefix)  # skips the rest of the series
 
     def _series_to_read(self, selection: bytes) -> Iterator[_Series]:
-        """Yield a series for each state and queue. The queues come from the ledger, the request, or else the index."""
-        for state in self._stored_states:
-            if state in self._counts_by_state:
-                for queue, count in self._counts_by_state[state].items():
-                    yield _Series(schema.TASK + index.series(state, selection, queue), queue, count)
-            elif self._queue != _ANY_QUEUE:
-                yield _Series(schema.TASK + index.series(state, selection, self._queue), self._queue, _UNKNOWN_COUNT)
-            else:
-                for head in self.stored_series(index.state_rows(state) + selection):
+        """Yield a series for each stored state and queue."""
+        for stored_state in self._stored_states:
+            if stored_state in self._counts_by_state:  # the ledger knows which queues have such tasks
+                for queue, count in self._counts_by_state[stored_state].items():
+                    yield _series(stored_state, selection, queue, count)
+            elif self._queue != _ANY_QUEUE:  # the request names the queue
+                yield _series(stored_state, selection, self._queue, _UNKNOWN_COUNT)
+            else:  # the queues must be discovered in the index
+                for head in self.stored_series(index.state_rows(stored_state) + selection):
                     yield _Series(head.prefix, head.queue, _UNKNOWN_COUNT)
 
     async def _running_positions(self, selection: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
@@ -139,15 +152,15 @@ class Search:
             for row in rows:
                 yield row.removeprefix(series.prefix)
             rows_left -= len(rows)
-            if not rows_left:
+            if not rows_left:  # only deleted rows can follow
                 return
             rows = self._read_ahead(rows[-1] + b"\0", series.prefix + high, rows_left)
 
-    def _read_ahead(self, low: bytes, high: bytes, rows_left: int) -> list[bytes]:
+    def _read_ahead(self, start_row: bytes, end_row: bytes, rows_left: int) -> list[bytes]:
         """Read the next rows of a series. Its last row is read alone, so as not to run into deleted rows after it."""
         if rows_left > 1:
-            return self._view.scan(low, high).keys(min(rows_left - 1, _READ_AHEAD))
-        last_row = self._first_row(low, high)
+            return self._view.scan(start_row, end_row).keys(min(rows_left - 1, _READ_AHEAD))
+        last_row = self._first_row(start_row, end_row)
         return [] if last_row is None else [last_row]
 
     async def ids(self, count_max: int, may_read: Callable[[str], bool]) -> list[str] | None:
@@ -166,11 +179,7 @@ class Search:
 
 
 def _known_counts(ledger: Ledger, queue: str) -> dict[int, dict[str, int]]:
-    """Return the numbers of waiting and of delayed tasks, by state and queue.
-
-    A queue that has drained leaves many deleted rows behind, and looking for a row among them is slow. With these
-    counts, a read can stop when it has found all rows.
-    """
+    """Return the numbers of waiting and of delayed tasks, by state and queue. Counts of 0 are left out."""
     waiting: dict[str, int] = {}
     delayed: dict[str, int] = {}
     names = list(ledger.queues) if queue == _ANY_QUEUE else [queue]
@@ -186,7 +195,7 @@ def _known_counts(ledger: Ledger, queue: str) -> dict[int, dict[str, int]]:
 
 
 def _lazily_sorted(positions: list[bytes]) -> Iterator[bytes]:
-    """A page needs only the first few positions, so sorting all of them would waste time."""
+    """Yield the positions in order. A page needs only the first few, so sorting all would waste time."""
     heapq.heapify(positions)
     while positions:
         yield heapq.heappop(positions)

@@ -2,6 +2,8 @@
 
 The outbox holds only fencing tokens. An attempt is looked up, checked against the user's permissions and encoded when
 it is sent. So a slow worker costs little memory, and never gets an attempt that has ended meanwhile.
+
+A `Delivery` is the stored record of an attempt. A `refuse_` function returns an error, or None if the user is allowed.
 """
 
 from collections import deque
@@ -40,6 +42,7 @@ class Outbox:
         fencing_tokens = [delivery.number for delivery in deliveries]
         self._unsent_tokens.extend(fencing_tokens)
         # A queue this long means that the worker is not reading. Drop the attempts that have ended meanwhile.
+        # A worker has at most CAPACITY_MAX attempts at a time.
         if len(self._unsent_tokens) > 2 * CAPACITY_MAX:
             running = self._server.tasks.ledger.running
             self._unsent_tokens = deque([token for token in self._unsent_tokens if token in running])
@@ -56,40 +59,48 @@ class Outbox:
             self._connection.stream.close()
 
     def _send_next_response(self, encoder: AttemptEncoder) -> None:
+        """Send the next attempts in one response, or close the stream if the user has lost a permission."""
         store = self._server.store
-        worker = self._connection.worker  # None if its lease has expired, or it has a newer stream
         who = self._connection.login.identity()  # this cannot fail, since a stream is closed when its login ends
+        # The worker is None if its lease has expired, or it has a newer stream. All its tokens are then dropped below.
+        worker = self._connection.worker
         queues = () if worker is None else worker.queues
+        deliveries = {} if worker is None else worker.attempts
+
         ledger = self._server.tasks.ledger
         if store.auth.enabled and refuse_taking_tasks(store.auth, who, queues, ledger) is not None:
             # A subscription's keys have changed since the last periodic check.
             self._connection.close(PERMISSION_DENIED, is_denied=True)
             return
 
-        attempts = {} if worker is None else worker.attempts
         parts = [self._server.header(store.current_revision)]
-        cancelled: list[int] = []
+        cancelled_tokens: list[int] = []
         size = 0
         while self._unsent_tokens and size < self._response_bytes:
             token = self._unsent_tokens.popleft()
-            delivery = attempts.get(token)
+            delivery = deliveries.get(token)
             if delivery is None:  # the attempt has ended before it could be sent
                 continue
             if store.auth.enabled and not self._may_receive(who, delivery):
                 self._connection.close(PERMISSION_DENIED, is_denied=True)
                 return
-            attempt = encoder.encode(delivery)
-            parts.append(attempt)
-            size += len(attempt)
+
+            encoded_attempt = encoder.encode(delivery)
+            parts.append(encoded_attempt)
+            size += len(encoded_attempt)
             if delivery.HasField("task") and delivery.task.is_cancelled:
-                cancelled.append(token)
+                cancelled_tokens.append(token)
 
         if size:
             self._connection.stream.send([b"".join(parts)])
-        if cancelled:  # the worker must get an attempt before its cancellation
-            self._connection.cancel(cancelled)
+        if cancelled_tokens:  # the worker must get an attempt before its cancellation
+            self._connection.cancel(cancelled_tokens)
 
     def _may_receive(self, who: Identity, delivery: Delivery) -> bool:
+        """Whether the user may take from the attempt's queue, and read its task.
+
+        The check of the worker's queues is not enough, since the worker may have left this queue after the assignment.
+        """
         store = self._server.store
         if refuse_taking_tasks(store.auth, who, [delivery.queue], self._server.tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.

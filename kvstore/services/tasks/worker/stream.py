@@ -4,6 +4,13 @@
     the registration is applied                       ->  the worker gets its current attempts, or an empty response
 
 A worker registers again on the same stream to change its queues or its capacity.
+
+The stream records its progress in its `connection`:
+
+    worker_id      is set once the worker has sent a valid registration
+    is_proposed    a registration has been proposed, so the cluster must be told when the stream closes
+    is_confirmed   a registration has been applied
+    is_closed      can become true at any stage; `is_active` means confirmed and not closed
 """
 
 from typing import final
@@ -32,7 +39,7 @@ from kvstore.state.command import Op
 
 @final
 class WorkerStream:
-    """While its registration is confirmed, the stream lists itself in `streams`, under its worker's id."""
+    """The handler of one worker's stream. Once confirmed, it lists itself in `streams`, under its worker's id."""
 
     def __init__(
         self, server: KvServer, connection: WorkerConnection, streams: dict[int, "WorkerStream"], response_bytes: int
@@ -49,6 +56,10 @@ class WorkerStream:
 
         connection.on_close.append(self._on_close)
 
+    @property
+    def _has_registered(self) -> bool:
+        return self.connection.worker_id != 0
+
     # Called by the RPC server
 
     def received(self, messages: list[bytes]) -> None:
@@ -59,13 +70,16 @@ class WorkerStream:
             except DecodeError:
                 self.connection.close(MALFORMED_MESSAGE)
                 return
+
             if request.beats:
                 self._reports.record_heartbeats(request.beats)
+            # `stalled` has the fencing tokens of attempts that wait for the cluster, and so must not time out.
             if request.stalled and self._server.store.feature_level >= levels.TRANSACTIONS:
                 self._reports.stop_run_timeouts(request.stalled[:CAPACITY_MAX])
             if not request.is_beat:
                 self._register(request)
             elif request.starting and self.connection.is_active:
+                # `starting` has the fencing tokens of attempts that the worker is about to run.
                 distinct_tokens = list(dict.fromkeys(request.starting[:CAPACITY_MAX]))
                 self._reports.propose_starts(distinct_tokens)
 
@@ -78,11 +92,11 @@ class WorkerStream:
 
         A plain HTTP client ends its request before it reads, so a worker of the JSON gateway leaves by disconnecting.
         """
-        has_registered = self.connection.worker_id != 0
-        if has_registered and GATEWAY_ACCEPT in self.connection.stream.metadata:
+        is_gateway_worker = self._has_registered and GATEWAY_ACCEPT in self.connection.stream.metadata
+        if is_gateway_worker:
             return
         self.outbox.closes_when_empty = True
-        awaits_confirmation = has_registered and not self.connection.is_confirmed
+        awaits_confirmation = self._has_registered and not self.connection.is_confirmed
         if not awaits_confirmation:
             self.outbox.flush()
 
@@ -93,21 +107,20 @@ class WorkerStream:
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
         try:
-            if self.connection.worker_id and request.worker != self.connection.worker_id:
+            if self._has_registered and request.worker != self.connection.worker_id:
                 raise bad_request("a stream cannot change its worker")
             check_work(request)
         except KvError as error:
             self.connection.close(error)
             return
 
-        is_first_registration = not self.connection.worker_id
-        if is_first_registration and not request.queues:
+        if not self._has_registered and not request.queues:  # later, naming no queues keeps the earlier ones
             request.queues.append(DEFAULT_QUEUE)
         self.connection.worker_id = request.worker
         _keep_only_registration(request)
         request.stream = self.connection.stream_id
         self._registration = request
-        # Wait until all members are known to support tasks.
+        # Propose once all members are known to support tasks. If they do not, the second callback gets the error.
         self._server.features.when_enabled(
             TASKS, lambda: self._propose_registration(request), self._on_registration_result
         )
@@ -128,11 +141,8 @@ class WorkerStream:
     def _propose_registration(self, request: pb.TaskWorkRequest) -> None:
         if self.connection.is_closed:
             return
-        command = pb.TaskCommand(work=request)
-        command.work.ClearField("prefetch")
         self._had_limited_queue = self._has_limited_queue(request)
-        if self._had_limited_queue and request.prefetch < request.capacity:
-            command.work.capacity -= request.prefetch  # the capacity includes the tasks to prefetch
+        command = _registration_command(request, may_prefetch=not self._had_limited_queue)
 
         try:
             who = self.connection.login.identity()
@@ -160,10 +170,14 @@ class WorkerStream:
         attempts = self.connection.attempts
         if attempts:
             self.outbox.send_attempts(list(attempts.values()))
-        else:  # the first response confirms the registration
-            body = pb.TaskWorkResponse(is_missing=self._notices.lacks_subscription()).SerializeToString()
-            self.connection.stream.send([self._server.header(self._server.store.current_revision) + body])
-            self.outbox.flush()
+        else:
+            self._send_confirmation()
+            self.outbox.flush()  # closes the stream if the worker is already leaving
+
+    def _send_confirmation(self) -> None:
+        """Send a response without attempts. `is_missing` says that one of the worker's subscriptions does not exist."""
+        body = pb.TaskWorkResponse(is_missing=self._notices.lacks_subscription()).SerializeToString()
+        self.connection.stream.send([self._server.header(self._server.store.current_revision) + body])
 
     def _replace_previous_stream(self) -> None:
         previous = self._streams.get(self.connection.worker_id)
@@ -191,6 +205,16 @@ class WorkerStream:
             self._propose_registration(self._registration)
 
         self._reports.tick(now)
+
+
+def _registration_command(request: pb.TaskWorkRequest, *, may_prefetch: bool) -> pb.TaskCommand:
+    """Build the command for the log, which has only a capacity. The request's capacity includes its `prefetch`."""
+    command = pb.TaskCommand(work=request)
+    command.work.ClearField("prefetch")
+    capacity_without_prefetch = request.capacity - request.prefetch
+    if not may_prefetch and capacity_without_prefetch > 0:
+        command.work.capacity = capacity_without_prefetch
+    return command
 
 
 def _keep_only_registration(request: pb.TaskWorkRequest) -> None:
