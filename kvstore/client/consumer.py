@@ -24,7 +24,7 @@ from kvstore.client.logs import warn
 from kvstore.client.tasks import Completed, TaskCalls
 from kvstore.client.topics.acks import AckBatcher, RecentAcks
 from kvstore.client.topics.dead_letters import DeadLetter, dead_letters
-from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_failure, error_text, failure_of
+from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_and_log_failure, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.options import PREFETCH, OnGap, SubscriptionOptions, check_on_gap, subscription_request
@@ -125,8 +125,8 @@ class Consumer:
 
     async def _next(self) -> Message | PendingGap | None:
         message = await self._inbox.next()
-        # If the cluster has recorded that this message's handling starts, it counts a crash as a failed attempt. Send
-        # the pending acknowledgements first, so that it does not blame the crash on messages that were handled.
+        # The cluster stores the start of an attempt if a timeout or the count of attempts depends on it. A crash then
+        # counts as a failure. So send the pending acknowledgements first, or handled messages would share the blame.
         if self._inbox.is_start_stored:
             await self._ack_batcher.flush()
         return message
@@ -148,22 +148,23 @@ class Consumer:
         a minute, the cluster no longer knows whether this call has committed; it then warns and returns False.
         """
         writes, tasks = split_tasks(operations, tasks)
-        request = txn.txn(compares, writes) if writes or compares else None
-        encoded_writes = [operation.SerializeToString() for operation in (*writes, *tasks)]
-        was_assigned = self.has(message)
+        transaction = txn.txn(compares, writes) if writes or compares else None
+        encoded_effects = [operation.SerializeToString() for operation in (*writes, *tasks)]
+        # For a message that this consumer no longer has, `done` can succeed only by repeating an acknowledgement.
+        is_repeat = not self.has(message)
 
-        complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
-        is_committed = await self._complete_with_retries(message, complete, has_writes=bool(encoded_writes))
+        complete = partial(self._tasks.complete, message.task, message.token, txn=transaction, tasks=tasks)
+        is_committed = await self._complete_with_retries(message, complete, has_effects=bool(encoded_effects))
         if is_committed:
             self._inbox.receiver.forget(message.token)
-            self._remember_done(message, encoded_writes, is_repeat=not was_assigned)
+            self._remember_done(message, encoded_effects, is_repeat=is_repeat)
         return is_committed
 
     async def _complete_with_retries(
-        self, message: Message, complete: Callable[[], Awaitable[Completed]], *, has_writes: bool
+        self, message: Message, complete: Callable[[], Awaitable[Completed]], *, has_effects: bool
     ) -> bool:
         """Call `complete`, which is idempotent, until the cluster responds. Returns whether it has committed."""
-        failures = 0
+        failures = 0  # decides which failures are logged
         uncertain_since: float | None = None  # the start time of the first request whose response was lost
         while True:
             began = time.monotonic()
@@ -172,23 +173,23 @@ class Consumer:
                 return outcome.completed
             except StaleAttempt:  # the message is no longer assigned to this consumer
                 self._inbox.receiver.forget(message.token)
-                if has_writes and _may_be_forgotten(uncertain_since):
+                if has_effects and _may_be_forgotten(uncertain_since):
                     warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
             except Unavailable as error:
                 self._inbox.raise_if_client_closed()
                 if error.outcome_unknown and uncertain_since is None:
                     uncertain_since = began
-                failures = count_failure(failures, self._request.subscription.name, error)
+                failures = count_and_log_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _remember_done(self, message: Message, encoded_writes: list[bytes], *, is_repeat: bool) -> None:
+    def _remember_done(self, message: Message, encoded_effects: list[bytes], *, is_repeat: bool) -> None:
         """Record a successful `done`. Warn if it repeats one with other writes, which the cluster has then ignored."""
         self._recent_acks.tokens.append(message.token)
-        digest = hash((message.token, *encoded_writes))
+        digest = hash((message.token, *encoded_effects))
         if not is_repeat:
             self._recent_acks.done_digests.append(digest)
-        elif encoded_writes and digest not in self._recent_acks.done_digests:
+        elif encoded_effects and digest not in self._recent_acks.done_digests:
             warn(ALREADY_DONE)
 
     async def ack(self, message: Message) -> None:
@@ -215,8 +216,8 @@ class Consumer:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        was_sent = not self.has(message) and message.token in self._recent_acks.tokens
-        if was_sent or self._ack_batcher.is_pending(message):
+        is_acknowledged = not self.has(message) and message.token in self._recent_acks.tokens
+        if is_acknowledged or self._ack_batcher.is_pending(message):
             warn(FAILED_TOO_LATE)
             return  # a failure report could overtake the batched acknowledgement
         self._spans.failed(message, error)

@@ -1,7 +1,10 @@
 """Streams a range of keys, and resumes it on another member if the stream breaks.
 
 If a read of "a" to "z" with a limit of 100 breaks after 30 keys, the last of which is "f", the next stream reads the
-keys after "f" with a limit of 70, at the same revision.
+keys after "f" with a limit of 70. The caller has put a revision into the request, so both streams read the same state.
+
+If that revision is compacted midway, the stream breaks with `Compacted`. Reopening it fails in the same way, and
+`_open` then reads the rest from the history.
 """
 
 from collections.abc import AsyncGenerator, Sequence
@@ -21,7 +24,7 @@ class RangeCursor:
     def __init__(self, request: Any) -> None:
         self._request = request
         self._items_left: int | None = request.limit if request.limit > 0 else None  # None without a limit
-        self._last_key: bytes | None = None  # of the current stream
+        self._last_key: bytes | None = None  # None until the current stream has delivered an item
         self._fruitless_streams = 0  # how many streams in a row have broken without delivering an item
         self.has_items = False  # any stream has delivered an item
 
@@ -35,7 +38,7 @@ class RangeCursor:
             self._items_left -= len(items)
 
     @property
-    def has_read_only_key(self) -> bool:
+    def has_delivered_single_key(self) -> bool:
         """Whether the request is for a single key, which has been delivered."""
         return self.has_items and not self._request.range_end
 
@@ -43,7 +46,7 @@ class RangeCursor:
     def is_at_limit(self) -> bool:
         return self._items_left == 0
 
-    def resume_or_raise(self, error: ClientError) -> None:
+    def narrow_request_or_raise(self, error: ClientError) -> None:
         """Narrow the request to the unread keys, or raise the broken stream's error if the read is stuck."""
         if self._last_key is None:
             self._fruitless_streams += 1
@@ -60,14 +63,14 @@ class RangeCursor:
 
 @final
 class ResumableRange:
-    """One call of `Client.get_stream`. If its revision is compacted midway, the rest comes from the history."""
+    """One call of `Client.get_stream`."""
 
     def __init__(self, calls: Calls, request: rpc_pb2.RangeRequest, timeout: float, *, skips_expired: bool) -> None:
         self._calls = calls
         self._request = request
         self._timeout = timeout
         self._header = (SKIP_EXPIRED, "true" if skips_expired else "false")
-        self._cursor = RangeCursor(request)
+        self._cursor = RangeCursor(request)  # narrows `request` in place, so that `_open` asks only for unread keys
 
     async def chunks(self) -> AsyncGenerator[Sequence[kv_pb2.KeyValue], None]:
         """Yield the keys of each message."""
@@ -81,9 +84,9 @@ class ResumableRange:
                         yield kvs
                 return
             except (Unavailable, Compacted) as error:
-                if self._cursor.is_at_limit or self._cursor.has_read_only_key:
+                if self._cursor.is_at_limit or self._cursor.has_delivered_single_key:
                     return
-                self._cursor.resume_or_raise(error)
+                self._cursor.narrow_request_or_raise(error)
 
     async def _open(self) -> Stream:
         try:
@@ -91,7 +94,9 @@ class ResumableRange:
                 lambda e: with_header(cast(Any, e.kv.RangeStream), self._header), self._request, self._timeout
             )
         except Compacted:
-            stream = await self._open_from_history() if self._cursor.has_items else None
+            if not self._cursor.has_items:  # the revision was compacted before the read began
+                raise
+            stream = await self._open_from_history()
             if stream is None:
                 raise
             return stream

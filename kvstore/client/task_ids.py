@@ -15,7 +15,7 @@ from typing import Final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger
-from kvstore.common.task_rules import GENERATED_NS_MAX, SIGNAL_NAME_BYTES_MAX, is_generated_at
+from kvstore.common.task_rules import GENERATED_ID_AGE_NS_MAX, SIGNAL_NAME_BYTES_MAX, is_generated_at
 from kvstore.common.task_rules import new_id as new_id  # noqa: PLC0414
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest
 
@@ -24,7 +24,7 @@ log = Logger(__name__)
 _TEN_YEARS_NS: Final = 10 * 365 * 86_400 * 10**9
 
 
-def is_generated(id_: str, age_ns_max: int = GENERATED_NS_MAX) -> bool:
+def is_generated(id_: str, age_ns_max: int = GENERATED_ID_AGE_NS_MAX) -> bool:
     """Whether the id almost certainly comes from `new_id`, because its time is within `age_ns_max` of now."""
     return is_generated_at(id_, time.time_ns(), age_ns_max)
 

@@ -29,8 +29,8 @@ _DEFAULT_PORT: Final = 2379
 
 # The comma in "http://a:1,http://b:2", but not the one in "kvstore://a:1,b:2".
 _COMMA_BEFORE_URL: Final = re.compile(r",\s*(?=\w+://|unixs?:/)")
-# A URL that may have several hosts.
-_CLIENT_URL: Final = re.compile(
+# The start of a URL that is more than one plain address such as "http://a:1". Its commas do not separate endpoints.
+_NEEDS_PARSING: Final = re.compile(
     r"""  \s* kvstores? :/                     # kvstore://a,b
         | \s* kvstores? \+                     # kvstore+tls://a, which `_add_url` rejects with advice
         | \s* (?!unix) \w[\w+.-]* :/ .* [@?]   # http://ann:pw@a:1 or https://a:1?cacert=ca.pem, but no socket path
@@ -44,9 +44,13 @@ _QUERY_START: Final = re.compile(
     """,
     re.VERBOSE,
 )
-# [SCHEME://][LOGIN@]HOSTS. A password often has characters that should have been percent-encoded, so the login extends
-# to the last "@".
-_URL: Final = re.compile(r"(?:(?P<scheme>[\w+.-]+):/+)?(?:(?P<login>.*)@)?(?P<hosts>[^@]*)", re.DOTALL)
+_URL_PARTS: Final = re.compile(
+    r"""  (?: (?P<scheme> [\w+.-]+ ) :/+ )?
+          (?: (?P<login> .* ) @ )?   # up to the last "@", because passwords are often not percent-encoded
+          (?P<hosts> [^@]* )
+    """,
+    re.DOTALL | re.VERBOSE,
+)
 _HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")  # such as "db.local" or "[::1]:2379"
 
 
@@ -58,7 +62,7 @@ class ClientUrl:
     user: str = ""
     password: str = field(default="", repr=False)
     token_file: Path | None = None
-    files: dict[str, Path] = field(default_factory=dict)  # by the names in `_TLS_PARAMETERS`
+    files: dict[str, Path] = field(default_factory=dict)  # the TLS files, by the names in `_TLS_PARAMETERS`
     is_plain: bool = False  # the scheme is kvstore://, which rules out TLS
 
 
@@ -76,7 +80,7 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
 
     url = ClientUrl()
     for endpoint in endpoints:
-        if url_text := _as_client_url(endpoint):
+        if url_text := _text_to_parse(endpoint):
             _add_url(url, url_text)
         else:
             url.endpoints.append(endpoint)  # an invalid endpoint raises an error when it is first used
@@ -90,19 +94,21 @@ def _split(text: str) -> list[str]:
     """Split a list at its commas, except for those between the hosts of one URL."""
     endpoints = []
     for part in _COMMA_BEFORE_URL.split(text):
-        if _CLIENT_URL.match(part):
+        if _NEEDS_PARSING.match(part):
             endpoints.append(part)
         else:
             endpoints += [endpoint.strip() for endpoint in part.split(",")]
     return [endpoint for endpoint in endpoints if endpoint]
 
 
-def _as_client_url(endpoint: object) -> str | None:
+def _text_to_parse(endpoint: object) -> str | None:
     """Return the text to parse as a URL, or None if the endpoint is to be used as it is."""
-    if not isinstance(endpoint, str):
+    if not isinstance(endpoint, str):  # a caller's mistake, which is reported when the endpoint is used
         return None
-    if _CLIENT_URL.match(endpoint):
+    if _NEEDS_PARSING.match(endpoint):
         return endpoint.strip()
+
+    # A login without a scheme must be parsed too, although `_split` treats it like a plain address.
     has_login = "@" in endpoint and not endpoint.startswith("unix")  # as in "ann:pw@a:1"
     return endpoint if has_login else None
 
@@ -117,7 +123,7 @@ def _split_query(text: str) -> tuple[str, str]:
 
 def _add_url(url: ClientUrl, text: str) -> None:
     address, query = _split_query(text)
-    parts = _URL.fullmatch(address)
+    parts = _URL_PARTS.fullmatch(address)
     if parts is None or parts["scheme"] not in (None, "http", "https", *_KVSTORE_SCHEMES):
         raise ValueError(f"a URL must have the form {_FORM}, or begin with kvstores:// for TLS")
     scheme = parts["scheme"]
@@ -129,13 +135,17 @@ def _add_url(url: ClientUrl, text: str) -> None:
     for parameter in query.split("&"):
         if parameter:
             _add_parameter(url, scheme, parameter)
+    _check_credentials(url)
+
+    hosts = parts["hosts"].removesuffix("/").removesuffix(",")
+    url.endpoints += [_endpoint(scheme, host.strip()) for host in hosts.split(",")]
+
+
+def _check_credentials(url: ClientUrl) -> None:
     if url.user and url.token_file:
         raise ValueError("a URL can have either a user or a token-file")
     if ("cert" in url.files) != ("key" in url.files):
         raise ValueError("the parameters cert and key of a URL must be given together")
-
-    hosts = parts["hosts"].removesuffix("/").removesuffix(",")
-    url.endpoints += [_endpoint(scheme, host.strip()) for host in hosts.split(",")]
 
 
 def _add_login(url: ClientUrl, login: str) -> None:
@@ -149,18 +159,16 @@ def _add_login(url: ClientUrl, login: str) -> None:
 
 def _add_parameter(url: ClientUrl, scheme: str | None, parameter: str) -> None:
     name, _, path = parameter.partition("=")
-    is_known = name in (*_TLS_PARAMETERS, "token-file")
-    if not is_known and scheme not in _KVSTORE_SCHEMES:
-        return  # such a URL may be shared with other programs, which have parameters of their own
-
-    if not is_known or not path:
-        raise ValueError(_BAD_PARAMETER)
-
     if name == "token-file":
+        if not path:
+            raise ValueError(_BAD_PARAMETER)
         url.token_file = Path(unquote(path))
-    elif scheme in ("kvstores", "https"):
+    elif name in _TLS_PARAMETERS:
+        uses_tls = scheme in ("kvstores", "https")
+        if not path or not uses_tls:
+            raise ValueError(_BAD_PARAMETER)
         url.files[name] = Path(unquote(path))
-    else:  # a TLS file in a URL without TLS
+    elif scheme in _KVSTORE_SCHEMES:  # any other URL may be shared with programs that have parameters of their own
         raise ValueError(_BAD_PARAMETER)
 
 

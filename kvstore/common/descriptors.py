@@ -16,8 +16,8 @@ With a limit of 8,192, the reserve is 2,048, and the ceilings are:
 
 A store that may keep more than 512 files open extends the part that only storage uses, at the clients' expense.
 
-grpcio accepts connections by itself and can only limit their count. For clients, it gets a fixed part of their share,
-and all ceilings are lower by that much. For peers, it gets the peers' part of the reserve.
+grpcio accepts connections by itself and can only limit their count. For clients, it gets a fixed part of their share.
+For peers, it gets the peers' part of the reserve. In either case, all ceilings drop by its part of the clients' share.
 """
 
 import resource
@@ -32,15 +32,15 @@ _STORE_FILES_RESERVED: Final = 512  # number of open store files that the reserv
 _STORE_FILES_DEFAULT_MAX: Final = 8192  # enough for 30 GB of compressed large values
 
 # Parts of the reserve. The rest of it is for the log and other files.
-_METRICS_PART: Final = 1 / 8
-_PEERS_PART: Final = 1 / 4
-_STORE_PART: Final = 3 / 8
+_METRICS_OF_RESERVE: Final = 1 / 8
+_PEERS_OF_RESERVE: Final = 1 / 4
+_STORE_OF_RESERVE: Final = 3 / 8
 # Parts of the clients' share
-_HTTP1_PART: Final = 7 / 8
-_GRPCIO_PART: Final = 1 / 3
+_HTTP1_OF_CLIENTS: Final = 7 / 8
+_GRPCIO_OF_CLIENTS: Final = 1 / 3
 # Parts of the limit
-_WITHHELD_PART_MAX: Final = 1 / 2  # the most that the reserve and the store together may keep from clients
-_STORE_DEFAULT_PART: Final = 1 / 16
+_WITHHELD_OF_LIMIT_MAX: Final = 1 / 2  # the most that the reserve and the store together may keep from clients
+_STORE_DEFAULT_OF_LIMIT: Final = 1 / 16
 
 _uses_grpcio = False
 _store_files = 0  # the configured number of open store files, or 0 for the default
@@ -57,8 +57,8 @@ class Callers(Enum):
 # How far each kind's ceiling reaches into the reserve
 _USABLE_RESERVE: Final = {
     Callers.CLIENTS: 0.0,
-    Callers.METRICS: _METRICS_PART,
-    Callers.PEERS: _METRICS_PART + _PEERS_PART,
+    Callers.METRICS: _METRICS_OF_RESERVE,
+    Callers.PEERS: _METRICS_OF_RESERVE + _PEERS_OF_RESERVE,
 }
 
 
@@ -85,13 +85,13 @@ def ceiling(callers: Callers) -> int:
     """Return the exclusive upper bound on descriptor numbers for connections from this kind of caller."""
     share = _clients_share()
     if _uses_grpcio:
-        share -= int(share * _GRPCIO_PART)
+        share -= int(share * _GRPCIO_OF_CLIENTS)
     return share + int(_reserve() * _USABLE_RESERVE[callers])
 
 
 def http1_ceiling() -> int:
     """Return the exclusive upper bound on descriptor numbers for HTTP/1.1 connections that may stay open."""
-    return int(ceiling(Callers.CLIENTS) * _HTTP1_PART)
+    return int(ceiling(Callers.CLIENTS) * _HTTP1_OF_CLIENTS)
 
 
 def lend_to_grpcio(callers: Callers) -> int:
@@ -99,8 +99,8 @@ def lend_to_grpcio(callers: Callers) -> int:
     global _uses_grpcio  # noqa: PLW0603 -- descriptors belong to the process
     _uses_grpcio = True
     if callers is Callers.PEERS:
-        return int(_reserve() * _PEERS_PART)
-    return int(_clients_share() * _GRPCIO_PART)
+        return int(_reserve() * _PEERS_OF_RESERVE)
+    return int(_clients_share() * _GRPCIO_OF_CLIENTS)
 
 
 def set_store_files(count: int) -> None:
@@ -110,23 +110,31 @@ def set_store_files(count: int) -> None:
 
 
 def store_files_max() -> int:
-    """Return how many files RocksDB may keep open. They fit into the descriptors that only storage uses."""
+    """Return how many files RocksDB may keep open. They fit into the descriptors that only storage uses.
+
+    limit     default    from the reserve    from clients, at most    result
+    1,024         512                 192                        0       192
+    8,192         512                 512                    2,048       512
+    65,536      4,096                 512                   30,720     4,096
+    """
     requested = _store_files or _default_store_files()
-    from_reserve = min(int(_reserve() * _STORE_PART), _STORE_FILES_RESERVED)
-    from_clients = int(limit() * _WITHHELD_PART_MAX) - _reserve()
-    available = from_reserve + from_clients
+    # The fraction applies only if a low limit has shrunk the reserve.
+    from_reserve = min(int(_reserve() * _STORE_OF_RESERVE), _STORE_FILES_RESERVED)
+    from_clients_max = int(limit() * _WITHHELD_OF_LIMIT_MAX) - _reserve()
+    available = from_reserve + from_clients_max
     return min(requested, available)
 
 
 def _default_store_files() -> int:
-    count = max(int(limit() * _STORE_DEFAULT_PART), _STORE_FILES_RESERVED)
+    count = max(int(limit() * _STORE_DEFAULT_OF_LIMIT), _STORE_FILES_RESERVED)
     return min(count, _STORE_FILES_DEFAULT_MAX)
 
 
 def _clients_share() -> int:
+    """Return what is left after the reserve, and after the store's files that the reserve does not cover."""
     extra_store_files = max(store_files_max() - _STORE_FILES_RESERVED, 0)
     return limit() - _reserve() - extra_store_files
 
 
 def _reserve() -> int:
-    return min(int(limit() * _WITHHELD_PART_MAX), RESERVE_MAX)
+    return min(int(limit() * _WITHHELD_OF_LIMIT_MAX), RESERVE_MAX)

@@ -6,6 +6,9 @@ A `Reservation` counts a response while it is built. A `Backlog` counts the byte
     above the limit              large responses are refused, and backlogs older than STALE_SECONDS are dropped
     above 1.5 times the limit    backlogs of any age are dropped
 
+To *drop* a backlog is to fail its call, which may be another client's. There is no timer for that: it happens when
+memory is requested. `admits` and `has_room` drop only stale backlogs; `make_room` and `enforce_ceiling` drop any.
+
 Small responses are never refused, so that lease renewals and ordinary requests continue. Nothing here may influence
 the replicated state.
 
@@ -22,7 +25,8 @@ from kvstore.common.memory_limits import usable_bytes
 from kvstore.errors import RESPONSE_MEMORY_FULL, Code, KvError
 
 SMALL_BYTES: Final = 32 << 10
-_SMALL_RESERVATION_BYTES: Final = 2 * SMALL_BYTES  # while a response is built, its bytes are counted twice
+# Reads reserve twice a response's size, because its bytes exist both as rows and encoded while it is built.
+_SMALL_RESERVATION_BYTES: Final = 2 * SMALL_BYTES
 STALE_SECONDS: Final = 5.0
 LIMIT_MIN: Final = 16 << 20  # the smallest default budget; it holds several values of the largest size
 # The default budget is a quarter of the memory. RocksDB, the log, requests and the allocator need the rest.
@@ -64,7 +68,8 @@ class ResponseBudget:
         """
         if size <= SMALL_BYTES:
             return True
-        if unread <= self.limit // 2 and self.has_room(size):
+        is_within_share = unread <= self.limit // 2
+        if is_within_share and self.has_room(size):
             return True
         self.refused += 1
         return False
@@ -102,7 +107,7 @@ class ResponseBudget:
         """Count a refusal, and return the error for a response of `size` bytes that does not fit."""
         self.refused += 1
         if size <= self.limit:
-            return RESPONSE_MEMORY_FULL.fresh()
+            return RESPONSE_MEMORY_FULL.fresh()  # a copy of the shared error; a later retry may fit
         return KvError(
             Code.RESOURCE_EXHAUSTED,
             f"kvstore: the response needs more than the {self.limit} bytes of --max-response-memory-bytes: "
@@ -124,7 +129,7 @@ class Reservation:
         """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if they do not fit."""
         total = self.size + size
         if size > 0 and total > _SMALL_RESERVATION_BYTES:  # a small response is never refused
-            fits = total <= self._budget.limit and self._budget.has_room(size)
+            fits = total <= self._budget.limit and self._budget.has_room(size)  # may drop stale backlogs
             if not fits:
                 raise self._budget.refusal(total)
         self.size = total

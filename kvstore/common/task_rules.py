@@ -53,8 +53,13 @@ _KINDS_WRITTEN_BY_WORKERS: Final = {
 }
 
 
+def is_record(entry: JournalEntry) -> bool:
+    """Whether an entry of a workflow's journal is a *record*: written by a worker, and not by the cluster."""
+    return entry.kind in _KINDS_WRITTEN_BY_WORKERS
+
+
 def shorten(text: str, length: int) -> str:
-    """Cut out the middle of a text that is longer than `length`."""
+    """Cut out the middle of a text that is longer than `length`, so that it fits one of the limits above."""
     if len(text) <= length:
         return text
     head = text[: length // 2] + " [...] "
@@ -104,25 +109,28 @@ _HEADERS: Final = Requirement(levels.TASK_INDEX, "the headers of tasks")
 
 def newest_option(tasks: Iterable[Task]) -> Requirement:
     """Return the highest requirement among the options of the tasks and of their failure handlers."""
-    newest = _NO_REQUIREMENT
+    highest = _NO_REQUIREMENT
     for task in tasks:
         if task.headers:
             return _HEADERS  # no option needs a higher level
         if task.is_workflow:
-            newest = max(newest, _WORKFLOWS)
+            highest = max(highest, _WORKFLOWS)
 
         # These three need the same level, so it is enough to name one.
         if task.HasField("on_failure"):
             handler_requirement = newest_option([task.on_failure])
-            newest = max(newest, _ON_FAILURE, handler_requirement)
+            highest = max(highest, _ON_FAILURE, handler_requirement)
         elif task.deadline_ms:
-            newest = max(newest, _DEADLINE)
+            highest = max(highest, _DEADLINE)
         elif task.allow_failures:
-            newest = max(newest, _ALLOW_FAILURES)
-    return newest
+            highest = max(highest, _ALLOW_FAILURES)
+    return highest
 
 
 # Attempts
+
+_DOUBLINGS_MAX: Final = 40  # keeps the number small; even 1 ms has grown to decades by then
+_NOISE_MAX: Final = 0xFFFF
 
 
 def retries(task: Task) -> int:
@@ -136,17 +144,12 @@ def backoff_ms(task: Task, attempt: int) -> int:
     """
     first = task.backoff_ms or BACKOFF_MS
     longest = task.backoff_max_ms or BACKOFF_MAX_MS
-    doublings = min(attempt - 1, 40)
+    doublings = min(attempt - 1, _DOUBLINGS_MAX)
     full = min(first << doublings, longest)
 
-    noise = crc32(b"%b%d" % (task.id.encode(), attempt)) & 0xFFFF
-    jitter = (full // 2) * noise // 0xFFFF
+    noise = crc32(b"%b%d" % (task.id.encode(), attempt)) & _NOISE_MAX
+    jitter = (full // 2) * noise // _NOISE_MAX
     return full - jitter
-
-
-def is_record(entry: JournalEntry) -> bool:
-    """Whether journal entries of this kind are written by workers, and not by the cluster."""
-    return entry.kind in _KINDS_WRITTEN_BY_WORKERS
 
 
 def runs_at_most_once(task: Task) -> bool:
@@ -166,12 +169,16 @@ def needs_start(task: Task, is_suspect: bool) -> bool:
 
 
 # Task ids
+#
+#     order-7                                as the submitter has requested it
+#     kvstore/id/0123456789abcdef/order-7    *qualified* with a hash of its queue, because another queue has "order-7"
+#     kvstore/id/failure/...                 a failure handler's, which the cluster chooses
 
 # A generated id is a time, in units of 256 nanoseconds, followed by 9 random bytes. Both are in hexadecimal.
 GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
 # An id counts as generated only if its timestamp is within this distance of the current time. Failing to recognize a
 # generated id is harmless.
-GENERATED_NS_MAX: Final = 3600 * 10**9
+GENERATED_ID_AGE_NS_MAX: Final = 3600 * 10**9
 
 
 def new_id() -> str:
@@ -179,7 +186,7 @@ def new_id() -> str:
     return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
 
 
-def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) -> bool:
+def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_ID_AGE_NS_MAX) -> bool:
     """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
     created_ns = _time_of(id_)
     return created_ns is not None and abs(time_ns - created_ns) <= age_ns_max
@@ -206,12 +213,12 @@ def qualifier_of(id_: str) -> str:
 
 def message_prefixes(subscription: str) -> tuple[str, str]:
     """Return the prefixes of a subscription's message ids: the usual one, and the one used after an id clash."""
-    own = f"{subscription}/"
-    return own, qualified(SUBSCRIPTION_QUEUE + subscription, own)
+    usual = f"{subscription}/"
+    return usual, qualified(SUBSCRIPTION_QUEUE + subscription, usual)
 
 
 def asked_id(id_: str) -> str:
-    """Return the id that the task's submitter requested."""
+    """Return the id that the task's submitter requested. Unlike `qualifier_of`, accept any prefix of the cluster."""
     if not id_.startswith(QUALIFIED_ID):
         return id_
     _queue_hash, _, requested_id = id_.removeprefix(QUALIFIED_ID).partition("/")

@@ -6,6 +6,14 @@ A call has one deadline for all its attempts. For example, a get with the member
     1.0 s   B has not responded, so the call is *hedged*: C gets the request too, while B still has it
     1.1 s   C responds, and the attempt at B is cancelled
 
+An attempt passes through these layers, each of which adds one thing:
+
+    _attempt              decides whether the attempt may be hedged
+    _hedged_round_trip    races it against a hedge
+    _round_trip           logs in again if necessary, and converts the errors
+    _send                 sends two copies while a member hangs behind a load balancer
+    _send_once            makes the RPC
+
 `Call` is an ordinary read. Its subclasses in kinds.py and keyed_write.py are the other reads, and the writes.
 """
 
@@ -62,14 +70,16 @@ class Call(Generic[Q, R]):
     # What kind of request this is
     is_write = False
     is_idempotent = True  # applying it twice has the same effect as applying it once
-    is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
     is_cheap_to_copy = False  # several copies at once do not burden the cluster
 
     # How the call spends its time
     saves_time_for_retry = True  # a repeatable attempt leaves half of the remaining time for the next member
     waits_for_login = True  # a failed login is retried until the deadline, and not just for `dial_timeout`
+
+    # What `Hedge` reads while an attempt is slow
+    is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
     poll_seconds = POLL_SECONDS  # how often a slow attempt checks whether it can be hedged
-    probe_seconds = 0.0  # while an attempt is slow, the minimum time between two probes of its member
+    probe_seconds = 0.0  # the minimum time between two probes (cheap queries) of the slow member
 
     def __init__(
         self,
@@ -92,7 +102,10 @@ class Call(Generic[Q, R]):
         self._diversions = Diversions(pool)  # the refusals with which unhealthy members have sent the call elsewhere
 
     async def run(self, first_attempt: FirstAttempt[R] | None = None) -> R:
-        """Make attempts until one has an outcome or the deadline has passed."""
+        """Make attempts until one has an outcome or the deadline has passed.
+
+        Each hedge runs this method too, concurrently and on the same object, so all runs share one deadline.
+        """
         while True:
             endpoint = first_attempt.endpoint if first_attempt else self._pool.pick(avoid=self.busy_endpoints)
             try:
@@ -147,18 +160,18 @@ class Call(Generic[Q, R]):
             return self._hedged_round_trip(first_attempt.endpoint, first_attempt)
         return self._round_trip(first_attempt.endpoint, self._seconds_left, first_attempt)
 
-    def _hedged_round_trip(self, endpoint: Endpoint, sent: FirstAttempt[R] | None = None) -> Awaitable[R]:
+    def _hedged_round_trip(self, endpoint: Endpoint, first_attempt: FirstAttempt[R] | None = None) -> Awaitable[R]:
         """Make a round trip. If it is slow, `Hedge` calls `start_hedge`, and the first outcome counts."""
         delay = hedge_delay(self._pool, self.timeout, self.is_cheap_to_copy, self._hedge_count)
         seconds = self._seconds_left
         if self.saves_time_for_retry:
             seconds = self._time_for_member(seconds)
         if delay is None:  # no other member could help
-            return self._round_trip(endpoint, seconds, sent)
+            return self._round_trip(endpoint, seconds, first_attempt)
 
-        sent_at = self._loop.time() if sent is None else sent.sent_at
+        sent_at = self._loop.time() if first_attempt is None else first_attempt.sent_at
         hedge = Hedge(self, endpoint, self._pool, self._loop, start_at=sent_at + delay)
-        return hedge.race(self._round_trip(endpoint, seconds, sent))
+        return hedge.race(self._round_trip(endpoint, seconds, first_attempt))
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R]":
         """Continue the call with the other members in a new task, while the attempt at `slow` is still pending."""
@@ -168,20 +181,20 @@ class Call(Generic[Q, R]):
         self._note_unanswered_attempt(slow)
         return asyncio.create_task(self.run())
 
-    async def _round_trip(self, endpoint: Endpoint, seconds: float, sent: FirstAttempt[R] | None = None) -> R:
-        """Send the request unless it is already `sent`, and return the response. Raises ClientError."""
-        if seconds <= 0 and sent is None:
+    async def _round_trip(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None = None) -> R:
+        """Return the response to `first_attempt` if it is given, or else to a new request. Raises ClientError."""
+        if seconds <= 0 and first_attempt is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
         # Calls that round to the same millisecond share a timeout header, and repeated headers are much cheaper.
         seconds = ceil(1000 * seconds) / 1000
 
-        pending = None if sent is None else sent.response
+        first_response = None if first_attempt is None else first_attempt.response
         try:
             if self._pool.credentials is not None:  # a rejected token needs a login, and then the request again
                 send = partial(self._send, endpoint, seconds)
-                response = await endpoint.call_with_login(send, seconds, sent=pending)
-            elif pending is not None:
-                response = await pending
+                response = await endpoint.call_with_login(send, seconds, sent=first_response)
+            elif first_response is not None:
+                response = await first_response
             else:
                 response = await self._send(endpoint, seconds)
         except rpc_error() as failure:
@@ -218,7 +231,8 @@ class Call(Generic[Q, R]):
         if not endpoint.is_connected:
             return
         is_failed_login = isinstance(error, NotConnected)  # the channel is connected, so only the login can have failed
-        if self.waits_for_login or not is_failed_login:
+        counts_as_dialing = is_failed_login and not self.waits_for_login
+        if not counts_as_dialing:
             self._dialing_since = self._loop.time()
 
     async def _back_off(self, error: ClientError, endpoint: Endpoint) -> bool:
@@ -265,7 +279,7 @@ class Call(Generic[Q, R]):
 
     @property
     def _is_repeatable(self) -> bool:
-        """Whether the request may be sent twice."""
+        """Whether the request may be sent twice: it is idempotent by itself or, in `KeyedWrite`, has a key."""
         return self.is_idempotent
 
     def _note_unanswered_attempt(self, endpoint: Endpoint) -> None:

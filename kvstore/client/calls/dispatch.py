@@ -3,6 +3,9 @@
 Nearly every call succeeds at its first attempt. On a connected *native* channel (kvstore's own gRPC client, as opposed
 to grpcio), that attempt allocates only a stream and a future. A `Call`, which holds the state for retries, takes over
 only if the attempt fails, or is so slow that it should be *hedged*: sent to a second member as well.
+
+Only a *repeatable* request can be hedged. It is either *idempotent* by itself, like a read, or carries an idempotency
+key, by which the cluster recognises a second copy.
 """
 
 import asyncio
@@ -31,9 +34,8 @@ def fast_path_rpc(endpoint: Endpoint, method: Callable[[Endpoint], Any], timeout
     if endpoint.balancer.has_hung_member():  # the request may have to be sent twice
         return None
     rpc = method(endpoint)
-    if not hasattr(rpc, "begin"):  # only native channels have it
-        return None
-    return rpc
+    is_native = hasattr(rpc, "begin")  # `begin` sends a request and returns its stream; grpcio has no such method
+    return rpc if is_native else None
 
 
 def first_headers(pool: EndpointPool) -> Headers:
@@ -82,8 +84,8 @@ class Dispatcher:
         if rpc is None or must_query_support:
             return await self.new_call(call_class, method, request, timeout, is_idempotent).run()
 
-        # 2. Make the idempotency key. It holds only for this cluster and user, and either may change during the wait.
-        idempotency_key = ""
+        # 2. Make the idempotency key. Step 5 needs its cluster and user, which may change during the wait.
+        idempotency_key = ""  # no key
         is_repeatable = is_idempotent
         if wants_key and key_source.is_supported:
             idempotency_key = key_source.new_key()
@@ -94,15 +96,15 @@ class Dispatcher:
         # 3. Decide when the attempt times out, and when it is hedged, if ever.
         attempt_timeout = timeout
         if is_idempotent and call_class.saves_time_for_retry and len(pool.endpoints) > 1:
-            attempt_timeout /= 2  # leaves time for another member
-        hedge_after = None
+            attempt_timeout /= 2  # leaves time for another member; a keyed write relies on its hedge instead
+        hedge_after_seconds = None
         if is_repeatable:
-            hedge_after = hedge_delay(pool, timeout, call_class.is_cheap_to_copy)
+            hedge_after_seconds = hedge_delay(pool, timeout, call_class.is_cheap_to_copy)
 
         # 4. Send the request, and wait until the attempt has ended or should be hedged.
-        wake_after = hedge_after or attempt_timeout
-        stream = rpc.begin(request, attempt_timeout, wake_after, first_headers(pool), idempotency_key)
-        sent_at = stream.deadline - attempt_timeout
+        wait_seconds = hedge_after_seconds or attempt_timeout
+        stream = rpc.begin(request, attempt_timeout, wait_seconds, first_headers(pool), idempotency_key)
+        sent_at = stream.deadline - attempt_timeout  # saves reading the clock again
         if stream.code is None:  # the attempt has not ended yet
             try:
                 await stream.waiter()
@@ -122,7 +124,7 @@ class Dispatcher:
             endpoint=endpoint,
             response=rpc.call_of(stream),  # an awaitable for the outcome of the stream
             sent_at=sent_at,
-            may_be_hedged=hedge_after is not None,
+            may_be_hedged=hedge_after_seconds is not None,
             idempotency_key=idempotency_key,
             cluster_id=cluster_id,
             has_user=has_user,

@@ -3,8 +3,14 @@
 The pool prefers the endpoint that last responded. With the endpoints A, B and C, all calls go to A until it fails.
 A then backs off, and the calls go to B, where they stay even after A has recovered.
 
-The pool also tells whether leaving a slow member would help. One endpoint may be a load balancer with several members
-behind it, so even a pool of one may have an alternative. Each endpoint's `balancer` finds that out.
+The pool also tells whether leaving a member would help:
+
+    slow         an attempt has had no response for a while, for any reason
+    hung         the member ignores *probes* (cheap queries), while another member responds to them
+    unhealthy    the member knows of its own trouble, and can *divert* requests: it refuses them, so that they move on
+
+One endpoint may be a load balancer with several members behind it, so even a pool of one may have an alternative. Each
+endpoint's `balancer` tells whether a load balancer is proven (`is_present`) or not yet ruled out (`may_be_present`).
 """
 
 import asyncio
@@ -17,7 +23,6 @@ from typing import Any, Final
 from kvstore.client.calls.connections import Connections
 from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoint import Endpoint
-from kvstore.client.calls.sick.balancer import SAMPLES
 from kvstore.client.calls.sick.hangs import Query
 from kvstore.client.errors import ClientError
 from kvstore.common.client_urls import parse_endpoints
@@ -86,7 +91,7 @@ class EndpointPool:
         """Return the endpoint for a URL, which need not be in this pool."""
         return self.connections.get(_parse_urls([url])[0])
 
-    def only(self, url: str) -> "EndpointPool":
+    def pinned_to(self, url: str) -> "EndpointPool":
         """Return a pool for calls that must go to this URL."""
         return EndpointPool([self.endpoint_at(url).url], self._make_channel, self.credentials, self.connections)
 
@@ -97,13 +102,13 @@ class EndpointPool:
         return self.endpoints[self._preferred]
 
     def prefer(self, endpoint: Endpoint) -> None:
-        endpoint.retry_at = 0.0
+        endpoint.retry_at = 0.0  # ends its backoff
         self._preferred = self._index(endpoint)
 
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         preferred = self.endpoints[self._preferred]
-        if preferred.retry_at == 0 and not avoid:  # the common case, which needs no clock
+        if preferred.retry_at == 0 and not avoid:  # no backoff: the common case, which needs no clock
             return preferred
         now = _now()
         candidates = self.in_preferred_order(avoid)
@@ -130,7 +135,7 @@ class EndpointPool:
             endpoint.failing_since = _now()
         backoff = _backoff_seconds(endpoint.failures, outage_seconds=_now() - endpoint.failing_since)
 
-        endpoint.balancer.samples_left = SAMPLES  # check again whether the endpoint is a load balancer
+        endpoint.balancer.restart_sampling()  # check again whether the endpoint is a load balancer
         endpoint.failures = min(endpoint.failures + 1, FAILURES_MAX)
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
@@ -152,7 +157,7 @@ class EndpointPool:
         return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
 
     def probe_for_alternative(self) -> bool:
-        """Return whether a second attempt is known to have a chance of reaching a better member."""
+        """Return whether there is known to be another member to try. With one endpoint, this also starts probes."""
         if len(self.endpoints) > 1:
             return True
         # If one member hangs at the only endpoint while another works, it is a load balancer with a better member.
@@ -166,6 +171,8 @@ class EndpointPool:
         if len(self.endpoints) == 1:  # other members can be reached only through a load balancer
             endpoint.balancer.probe(interval)
             return endpoint.balancer.has_hung_member()
+
+        # The other endpoints are witnesses: a response from any of them shows that the cluster as a whole works.
         other_probes: list[Query] = [other.probe_quorum for other in self.in_preferred_order(avoid=[endpoint])]
         endpoint.hang_detector.probe(suspects=[endpoint.probe_quorum], witnesses=other_probes, interval=interval)
         return endpoint.hang_detector.hangs
@@ -175,11 +182,11 @@ class EndpointPool:
         """Whether requests should ask an unhealthy member to refuse them, so that they move to another member."""
         return self._accepts_unhealthy_until is None or self._accepts_unhealthy_until < _now()
 
-    def stay_with(self, unfit: Endpoint) -> None:
+    def stay_with(self, unhealthy: Endpoint) -> None:
         """Keep using an unhealthy member for a while, because no healthy member could be reached."""
-        if not unfit.balancer.is_present:  # behind a load balancer, the next request may reach a better member
+        if not unhealthy.balancer.is_present:  # behind a load balancer, the next request may reach a better member
             self._accepts_unhealthy_until = _now() + STAY_SECONDS
-        self.prefer(unfit)
+        self.prefer(unhealthy)
 
 
 def _parse_urls(urls: str | Sequence[str]) -> list[str]:

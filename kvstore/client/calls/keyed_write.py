@@ -47,11 +47,14 @@ class KeyedWrite(Write[Q, R]):
     2. Choose the key (`_choose_key_and_attempt`). Once an attempt may have been applied, the key stays the same.
     3. The base class sends the request, to a second member too if the first is slow. `_send_once` adds the key.
 
-    Some requests, such as setting a quota, are `is_idempotent` by themselves. Their retries do not rely on the key.
+    An attempt with an unknown outcome sets `Write._may_have_been_applied`. From then on, a retry *relies on the key*,
+    unless the request is idempotent by itself, as setting a quota is.
     """
 
     is_prompt = True  # a healthy member responds at once, so a slow attempt is hedged
     saves_time_for_retry = False  # an attempt may use the whole timeout, since its hedge runs beside it
+
+    # The initial state of each call; class attributes keep the constructor cheap.
     _query_timeouts = 0  # how often the query of step 1 has timed out
     _retry_relies_on_key = False  # only the key keeps another attempt from applying the write twice
 
@@ -76,6 +79,8 @@ class KeyedWrite(Write[Q, R]):
         # Whether the first attempt carried a login token. Keys are remembered per user, so a retry must match it.
         self._has_user = False
 
+    # Overrides of `Call` and `Write` that keep this state up to date
+
     @property
     def _is_repeatable(self) -> bool:
         return self.is_idempotent or self._key is not None
@@ -85,6 +90,7 @@ class KeyedWrite(Write[Q, R]):
         self._retry_relies_on_key = not self.is_idempotent
 
     def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
+        """Take over an attempt that was sent before this object existed, together with its key."""
         self._key = first_attempt.idempotency_key or None
         self._cluster_id = first_attempt.cluster_id
         self._has_user = first_attempt.has_user
@@ -95,7 +101,10 @@ class KeyedWrite(Write[Q, R]):
             self._key_source.forget()  # the cluster may have been restored or upgraded meanwhile
         await super()._connect(endpoint)
 
+    # Step 1: querying the support for keys
+
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        """Run the three steps. `Call.run` calls this for each attempt."""
         if self._must_query_support():
             return self._query_and_attempt(endpoint)
         return self._choose_key_and_attempt(endpoint)
@@ -123,6 +132,8 @@ class KeyedWrite(Write[Q, R]):
             raise
         return await self._choose_key_and_attempt(endpoint)
 
+    # Step 2: choosing the key
+
     def _choose_key_and_attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if self._retry_relies_on_key and not self._key_source.is_supported:
             # This member may only be lagging, so the call goes on to the next one.
@@ -140,6 +151,8 @@ class KeyedWrite(Write[Q, R]):
         if self._own_key:
             raise Unimplemented(NOT_SUPPORTED)
         return None
+
+    # Step 3: sending
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if self._key is None:
@@ -167,6 +180,8 @@ class KeyedWrite(Write[Q, R]):
             return
         raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
 
+    # Overrides that decide what follows a failed attempt
+
     def _plan_retry(self, error: ClientError, endpoint: Endpoint) -> float | None:
         """Return the seconds until the next attempt, or None if the error ends the call.
 
@@ -176,8 +191,9 @@ class KeyedWrite(Write[Q, R]):
         if self._key is None or isinstance(error, RateLimited):
             return super()._plan_retry(error, endpoint)
 
-        status = KvError(error.code, error.message)
+        status = KvError(error.code, error.message)  # comparable with the server's constants
         if self._may_have_been_applied:
+            # These errors are not the write's result, so another attempt may still get its stored response.
             may_reveal_outcome = is_temporary(error) or status in (RESPONSE_DROPPED, NOT_SUPPORTED_FOR_LEARNER)
             return self._start_short_backoff(error, endpoint) if may_reveal_outcome else None
         if status == KEY_OUT_OF_TIME and not self._own_key:

@@ -37,7 +37,7 @@ PUT_OVERHEAD_BYTES: Final = 64  # an upper bound on the size of a put's idempote
 class PutBatch:
     """Puts for one member that have the same timeout. They are sent in the next iteration of the event loop."""
 
-    _stream: "UnaryResponse"  # the call, once it is sent; its `code` is None until it has ended
+    _call: "UnaryResponse"  # the call, once it is sent; its `code` is None until it has ended
 
     def __init__(
         self, endpoint: Endpoint, timeout: float, slow_after_seconds: float, headers: Headers, room_bytes: int
@@ -79,14 +79,14 @@ class PutBatch:
         request = PutManyRequest(keys=self._keys, values=self._values, idempotency_keys=self._idempotency_keys)
         rpc: Any = self.endpoint.keys.PutMany
         # The call as a whole needs no idempotency key, because each put has its own.
-        self._stream = rpc.begin(request, self.timeout, self._slow_after_seconds, self._headers, key="")
-        self._stream.waiters = self._waiters  # the stream resolves these futures when it ends or becomes slow
-        if self._stream.code is not None:  # the call has failed before it had the futures
-            self._stream.wake()
+        self._call = rpc.begin(request, self.timeout, self._slow_after_seconds, self._headers, key="")
+        self._call.waiters = self._waiters  # the call resolves these futures when it ends or becomes slow
+        if self._call.code is not None:  # the call has failed before it had the futures
+            self._call.wake()
 
     def revision(self, position: int) -> int | None:
         """Return the revision of a put, or None if the put has failed or has no response yet."""
-        response = self._stream.response
+        response = self._call.response
         if response is None:
             return None
         revision: int = response.revisions[position]
@@ -94,33 +94,31 @@ class PutBatch:
 
     async def response(self, position: int, request: PutRequest) -> PutResponse:
         """Wait for the outcome of a put, and return or raise what a call of KV.Put would."""
-        stream = self._stream
-        while stream.code is None:
-            await stream.waiter()  # a cancellation leaves the stream open, because the other puts need it
+        call = self._call
+        while call.code is None:
+            await call.waiter()  # a cancellation leaves the call running, because the other puts need it
 
-        if stream.code is Code.UNIMPLEMENTED:  # the server, or a proxy, does not have PutMany
-            self._raise_if_disconnected()
+        lacks_put_many = call.code is Code.UNIMPLEMENTED  # as with an older server, or a proxy
+        is_unapplied = lacks_put_many or call.session is None  # `session` is the connection that has taken the call
+        if is_unapplied and not self.endpoint.is_connected:
+            # Unlike an RPC error, this tells the caller that the put has certainly not been applied.
+            raise NotConnected(f"no connection to {self.endpoint.url}")
+        if lacks_put_many:
             return await self._fall_back_to_put(position, request)
-        if stream.session is None:  # no connection has taken the call
-            self._raise_if_disconnected()
-        if stream.code is not Code.OK:
-            raise stream.error()
+        if call.code is not Code.OK:
+            raise call.error()
 
-        for failure in stream.response.failures:
+        for failure in call.response.failures:
             if failure.position == position:
                 raise _as_rpc_error(failure.code, failure.error)
-        return PutResponse(header=ResponseHeader(revision=stream.response.revisions[position]))
-
-    def _raise_if_disconnected(self) -> None:
-        if not self.endpoint.is_connected:
-            raise NotConnected(f"no connection to {self.endpoint.url}")
+        return PutResponse(header=ResponseHeader(revision=call.response.revisions[position]))
 
     async def _fall_back_to_put(self, position: int, request: PutRequest) -> PutResponse:
         """Send one put with KV.Put, and suspend batching at this endpoint for a while."""
         now = self._loop.time()
-        self.endpoint.batches_from = now + REFRESH_SECONDS
+        self.endpoint.batches_from = now + REFRESH_SECONDS  # when batching resumes
         metadata = [(IDEMPOTENCY_KEY, self._idempotency_keys[position])]
-        return await self.endpoint.kv.Put(request, timeout=self._stream.deadline - now, metadata=metadata)
+        return await self.endpoint.kv.Put(request, timeout=self._call.deadline - now, metadata=metadata)
 
 
 @final
@@ -129,13 +127,14 @@ class PutBatcher:
 
     def __init__(self, pool: EndpointPool, key_source: KeySource, dispatcher: Dispatcher) -> None:
         self._pool = pool
-        self._key_source = key_source
+        self._idempotency = key_source
         self._dispatcher = dispatcher
         self._puts_in_progress = 0
         self._batch: PutBatch | None = None
 
     async def put(self, key: bytes, value: bytes, timeout: float) -> int:
         """Write a key, and return the revision. A call that begins a little later may overtake a batched put."""
+        # Every put runs through here, so the path of a successful batched put is not a separate function.
         size = len(key) + len(value) + PUT_OVERHEAD_BYTES
         batch = self._batch_for(size, timeout) if self._puts_in_progress else None
 
@@ -146,8 +145,8 @@ class PutBatcher:
                 return response.header.revision
 
             # An idempotency key holds only for this cluster and user, and either may change during the wait.
-            idempotency_key = self._key_source.new_key()
-            cluster_id = self._key_source.cluster_id
+            idempotency_key = self._idempotency.new_key()
+            cluster_id = self._idempotency.cluster_id
             has_user = self._pool.credentials is not None and self._pool.credentials.token != ""
 
             position, waiter = batch.add(key, value, idempotency_key, size)
@@ -198,16 +197,21 @@ class PutBatcher:
                 return batch
 
         endpoint = self._pool.pick()
-        room_bytes = self._key_source.limits.request_bytes
+        room_bytes = self._idempotency.limits.request_bytes
         if size > room_bytes or not self._can_batch(endpoint, timeout):
             return None
-        slow_after_seconds = hedge_delay(self._pool, timeout, KeyedWrite.is_cheap_to_copy) or timeout
+
+        # The batch is slow when a single put would be *hedged* (also sent elsewhere), or else only at its timeout.
+        hedge_after_seconds = hedge_delay(self._pool, timeout, KeyedWrite.is_cheap_to_copy)
+        slow_after_seconds = hedge_after_seconds or timeout
         self._batch = PutBatch(endpoint, timeout, slow_after_seconds, first_headers(self._pool), room_bytes)
         return self._batch
 
     def _can_batch(self, endpoint: Endpoint, timeout: float) -> bool:
-        has_keys = self._dispatcher.retry_writes and self._key_source.is_supported and self._key_source.is_fresh()
-        if not has_keys:
+        has_idempotency_keys = (
+            self._dispatcher.retry_writes and self._idempotency.is_supported and self._idempotency.is_fresh()
+        )
+        if not has_idempotency_keys:
             return False  # a put could not be retried after its batch has failed
         if fast_path_rpc(endpoint, lambda e: e.keys.PutMany, timeout) is None:
             return False  # only a connected channel of kvstore's own gRPC client can send a batch

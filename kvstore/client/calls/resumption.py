@@ -54,7 +54,7 @@ class _Interruption:
         self.diversions = Diversions(pool)  # the refusals with which unhealthy members have sent the stream elsewhere
 
     def note_failure(self) -> float:
-        """Return the seconds since the first failure."""
+        """Begin the interruption if this is its first failure, and return the seconds that it has lasted."""
         now = _now()
         if self.began_at is None:
             self.began_at = now
@@ -167,7 +167,9 @@ class Resumption:
     def succeeded(self) -> None:
         """Note that the stream has delivered a message, which ends any outage."""
         self._pool.succeeded(self._endpoint)
-        self._interruption.token_refused_at = None
+        self._interruption.token_refused_at = None  # a single refusal sets this without beginning an interruption
+
+        # This runs for every message, so report only a change: the first message ever, or the first after a failure.
         was_interrupted = self._interruption.began_at is not None
         if was_interrupted or not self._has_ever_worked:
             self._interruption = _Interruption(self._pool)
@@ -197,13 +199,19 @@ class Resumption:
         was_token_rejected = self._endpoint.discard_token_if_rejected(error)
         if not was_token_rejected:
             return False
-        may_get_new_token = self._note_token_refusal(error)
-        if may_get_new_token:
-            self._pool.failed(self._endpoint)
-            await self._back_off()
-        return may_get_new_token
+
+        # With a password, a new login either yields a valid token or fails. A file's token may be refused forever.
+        is_from_file = isinstance(self._pool.credentials, TokenFile) and error.code is Code.UNAUTHENTICATED
+        if is_from_file:
+            should_retry = self._handle_refused_token_file(error)
+            if not should_retry:
+                return False
+        self._pool.failed(self._endpoint)
+        await self._back_off()
+        return True
 
     async def _back_off(self) -> None:
+        """Wait until an endpoint may be tried. After another wait, this takes only what is left of the backoff."""
         await asyncio.sleep(self._pool.wait_seconds(self._endpoints_to_avoid()))
 
     async def _fail_over(self, error: ClientError) -> None:
@@ -217,15 +225,12 @@ class Resumption:
             self.on_outage(error)
         await self._back_off()
 
-    def _note_token_refusal(self, error: ClientError) -> bool:
-        """Record that the token was refused, and return whether another attempt is worthwhile.
+    def _handle_refused_token_file(self, error: ClientError) -> bool:
+        """Record the refusal, and return whether to read the file again.
 
-        With a password, a new login either yields a valid token or fails. A token file, however, may hold a token that
-        is refused forever, so it gets only one more attempt. The exception is an expired token on a stream that has
-        worked before: the stream reports an outage, and waits for the file to be replaced.
+        A token file gets only one more attempt. The exception is an expired token on a stream that has worked before:
+        this method then reports an outage, and allows attempts for LATE_TOKEN_SECONDS.
         """
-        if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
-            return True
         first_refused_at = self._interruption.token_refused_at
         if first_refused_at is None:
             self._interruption.token_refused_at = _now()

@@ -92,7 +92,7 @@ class Calls:
         """Send a read to `endpoint`, or to any member if it is None."""
         if endpoint is None:
             return self._dispatcher.call(Call, method, request, timeout or self.timeout, is_idempotent=True)
-        return Call(self._pool.only(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
+        return Call(self._pool.pinned_to(endpoint), method, request, timeout or self.timeout, self._dial_timeout).run()
 
     def read_small(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
@@ -150,7 +150,7 @@ class Calls:
 
         is_prompt: a healthy member sends the first message at once.
         """
-        pool = self._pool if endpoint is None else self._pool.only(endpoint)
+        pool = self._pool if endpoint is None else self._pool.pinned_to(endpoint)
 
         def opener(member: Endpoint) -> Method[Any, Stream]:
             return partial(_open_stream, method, member, pool)

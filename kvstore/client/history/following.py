@@ -58,8 +58,9 @@ class _Follower:
         self._calls = calls
         self._request = request
         self._timeout = timeout
-        self._responded_at: float | None = None
-        # Multiplies both limits. It doubles with each timeout, because a large message may need longer on a slow link.
+        self._retry_until: float | None = None  # None before the first response, when a failure to open is final
+        # Multiplies LATE_SECONDS and SILENT_SECONDS, because a large message may need longer on a slow link. It doubles
+        # with each timeout, and returns to 1 once a stream keeps working.
         self._limit_factor = 1
 
     def resume_after(self, revision: int) -> None:
@@ -84,27 +85,33 @@ class _Follower:
         """Open a stream. If there has ever been a response, retry until the timeout has passed since the last one."""
         while True:
             try:
+                # A healthy member sends its first message at once (`is_prompt`), so a slow one is soon left.
                 return await self._calls.open(lambda e: e.history.Follow, self._request, self._timeout, is_prompt=True)
             except QuotaExceeded as error:
-                if self._responded_at is None:
+                if self._retry_until is None:
                     raise
                 await wait_for_quota(error)  # the broken stream may still count towards the quota
-                self._responded_at = _now()
+                self._retry_until = _now() + self._timeout  # the refusal shows that the cluster is reachable
             except Unavailable:
-                has_time_left = self._responded_at is not None and _now() < self._responded_at + self._timeout
+                has_time_left = self._retry_until is not None and _now() < self._retry_until
                 if self._calls.is_closed or not has_time_left:
                     raise
 
     async def _read(self, stream: Stream) -> AsyncGenerator[pb.FollowResponse, None]:
         """Yield the messages of one stream. Raises DeadlineExceeded if it falls silent."""
         opened_at = _now()
-        silence_limit = self._limit_factor * SILENT_SECONDS if self._calls.may_have_alternative else self._timeout
+        probe_after_seconds = self._limit_factor * LATE_SECONDS
+        silence_limit = self._timeout  # without another member, leaving early would not help
+        if self._calls.may_have_alternative:
+            silence_limit = self._limit_factor * SILENT_SECONDS
+        leave_after_seconds = min(silence_limit, self._timeout)
 
-        with stream.timing_out_if_hung(self._limit_factor * LATE_SECONDS):
-            async with aclosing(stream.messages(min(silence_limit, self._timeout))) as messages:
+        with stream.timing_out_if_hung(probe_after_seconds):
+            async with aclosing(stream.messages(leave_after_seconds)) as messages:
                 async for message in messages:
-                    self._responded_at = _now()
-                    if self._responded_at > opened_at + silence_limit:
+                    now = _now()
+                    self._retry_until = now + self._timeout
+                    if now > opened_at + silence_limit:
                         self._limit_factor = 1  # this stream has outlasted the limit, so the link is fast enough
                     yield message
 

@@ -1,7 +1,8 @@
 """Streams of the keys at a past revision, and of the differences between two revisions.
 
-`Client.state_at` and `Client.diff` create a `Past`, call its `open` to learn the revisions, and return it inside
-`PastKeys` or `Differences`. If the stream breaks during iteration, `Past` resumes after the last key on another member.
+`Client.state_at` and `Client.diff` create a resumable stream (`Past`), call its `open` to learn the revisions, and pin
+the request to them. They return the stream inside `PastKeys` or `Differences`. If it breaks during iteration, it
+resumes after the last key on another member.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
@@ -50,10 +51,10 @@ class Past(Generic[T]):
         items: Callable[[Any], Iterable[T]],
     ) -> None:
         self._calls = calls
-        self._method = method
-        self._request = request
+        self._method = method  # selects the RPC: History.StateAt or History.Diff
+        self._request = request  # a StateAtRequest or a DiffRequest
         self._timeout = timeout
-        self._items_in = items
+        self._decode_items = items  # `keys_in` or `differences_in`
         self._cursor = RangeCursor(request)
         self._unread_stream: Stream | None = None  # opened, but not yet taken by an iteration
         self.more = False  # set after iteration if the limit truncated the result
@@ -68,17 +69,17 @@ class Past(Generic[T]):
     async def __aiter__(self) -> AsyncIterator[T]:
         while True:
             try:
-                async with aclosing(self._read_stream()) as items:
-                    async for item in items:
+                async with aclosing(self._read_stream()) as stream:
+                    async for item in stream:
                         yield item
                 return
             except Unavailable as error:
-                if self._cursor.has_read_only_key:
-                    return
+                if self._cursor.has_delivered_single_key:
+                    return  # only one key was requested, so nothing is missing
                 if self._cursor.is_at_limit:
                     self.more = True  # the stream broke just at the limit, so assume that more keys follow
                     return
-                self._cursor.resume_or_raise(error)
+                self._cursor.narrow_request_or_raise(error)  # changes `self._request` to cover only the unread keys
                 await self.open()
 
     async def _read_stream(self) -> AsyncGenerator[T, None]:
@@ -90,7 +91,7 @@ class Past(Generic[T]):
         async with aclosing(stream.messages(self._timeout)) as messages:
             async for message in messages:
                 self.more = message.more
-                items = list(self._items_in(message))
+                items = list(self._decode_items(message))
                 self._cursor.advance(items)
                 for item in items:
                     yield item

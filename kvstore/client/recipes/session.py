@@ -6,7 +6,8 @@ Locks and elections attach their keys to a session, so that the keys are deleted
         await client.put("workers/7", "up", lease=session.lease)
         await session.run(serve())  # cancels `serve` if the lease is lost
 
-If a program leaves such a block without having seen that the lease was lost, the session logs a warning.
+If a program leaves such a block without having seen that the lease was lost, the session logs a warning. A loss
+counts as *seen* once `is_lost`, `lost` or `run` has reported it.
 """
 
 import asyncio
@@ -46,16 +47,18 @@ class Session:
         self._outlasts_outages = outlasts_outages
         self._kept: KeepAlive | None = None  # renews the lease, once the session is entered
         self._stack = AsyncExitStack()
+        self._is_loss_seen = False
+
+        # Other modules of the client set these two, which are private only to keep them out of the public API.
         self._lock_names: list[bytes] = []  # `Lock` and `Election` list themselves here, to detect a name used twice
         self._warns_of_unseen_loss = False  # `Client.session` turns this on; the library's own sessions do not warn
-        self._is_loss_seen = False  # `is_lost`, `lost` or `run` has reported the loss to the program
 
     async def __aenter__(self) -> Self:
         self.lease = await self._grant()
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._revoke)
             keep_alive = self.client.lease_keep_alive(self.lease)
-            keep_alive._expires_locally = not self._outlasts_outages
+            keep_alive._expires_locally = not self._outlasts_outages  # give up after a TTL without a response
             self._kept = await stack.enter_async_context(keep_alive)
             self._stack = stack.pop_all()
         return self
@@ -63,6 +66,7 @@ class Session:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        # This must come first, because reading `is_lost` marks the loss as seen.
         would_warn = self._warns_of_unseen_loss and not self._is_loss_seen
         if would_warn and self.is_lost and not self._is_client_closed:
             log.warning("the session was lost before its block ended; its keys may have expired", lease=self.lease)
@@ -75,8 +79,8 @@ class Session:
         return lease.id
 
     async def _grant_worker_lease(self) -> int:
-        """Request a lease that the cluster grants even during a NOSPACE alarm, when workers must still start."""
-        header = ("request-id", WORKER_LEASE)
+        """Request a lease that the cluster grants even if the store is full, when workers must still start."""
+        header = ("request-id", WORKER_LEASE)  # the cluster recognises such a lease by this reserved request id
         request = LeaseGrantRequest(TTL=self._ttl)
         response = await self.client._calls.mutate(
             lambda e: with_header(e.lease.LeaseGrant, header), request, timeout=None
@@ -113,7 +117,7 @@ class Session:
     async def run(self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
         task = asyncio.ensure_future(work)
-        lost = asyncio.ensure_future(self._wait_for_unseen_loss())
+        lost = asyncio.ensure_future(self._wait_until_lost())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
             if task.cancelled():
@@ -121,6 +125,7 @@ class Session:
             if task.done():
                 return task.result()
 
+            # The work is still running, so the session was lost first.
             self._raise_if_client_closed()  # a closed client is the more precise error
             self._is_loss_seen = True
             raise SessionExpired("the session expired while waiting")
@@ -128,7 +133,7 @@ class Session:
             task.cancel()
             lost.cancel()
 
-    async def _wait_for_unseen_loss(self) -> None:
+    async def _wait_until_lost(self) -> None:
         """Wait like `lost`, but leave the loss unseen: if the work finishes at the same time, `run` does not raise."""
         if self._kept is not None:
             await self._kept.lost()

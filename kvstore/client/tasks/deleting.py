@@ -5,6 +5,9 @@
 
 This module selects the tasks. `Deletion` deletes each of them with its related tasks: a workflow *run* has child tasks,
 and the *final task* of a group waits for the group's other tasks.
+
+A task that the filters do not select is *skipped*. A selected task that must stay is *refused*: the result
+lists it with the reason. A task that can go only after a related task is *postponed*, and tried again at the end.
 """
 
 import math
@@ -24,7 +27,7 @@ from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
-REASONS_MAX: Final = 5  # how many refused tasks an error names
+REASONS_MAX: Final = 5  # how many refused tasks or skipped queues a message names
 
 
 class DeletionFilters(TaskFilters, total=False):
@@ -78,7 +81,8 @@ class DeletingCalls(FindingCalls):
         await deletion.delete_id(id_, exact)
         await deletion.delete_postponed()
         result = deletion.result()
-        if result.reasons and not (partly or dry_run):
+        returns_refusals = partly or dry_run
+        if result.reasons and not returns_refusals:
             last_refusals = list(result.reasons.items())[-REASONS_MAX:]
             reasons = "; ".join(f"{task_id}: {reason}" for task_id, reason in last_refusals)
             raise PreconditionFailed(f"deleted {len(result.ids)} tasks, but not these: {reasons}")
@@ -122,7 +126,7 @@ class DeletingCalls(FindingCalls):
         deletion = await self._new_deletion(options)
         await deletion.delete_each(selection.narrow(candidates))
         await deletion.delete_postponed()
-        selection.warn_of_spared_queues()
+        selection.warn_of_skipped_queues()
         return deletion.result()
 
     async def _new_deletion(self, options: DeletionOptions) -> Deletion:
@@ -138,10 +142,12 @@ class _Selection:
     def __init__(self, filters: DeletionFilters) -> None:
         state = wire_state("state", filters.get("state", ""))
         self.spares_dead_letters = state not in (pb.UNKNOWN, pb.FAILED)  # UNKNOWN: there is no filter by state
+        # A task that finished later is skipped if the bound is `finished_before`, and refused if it is only `until`.
         self.finished_before_ms = _finished_before_ms(filters)
+        self._skips_late_tasks = "finished_before" in filters
         self._filters = filters
-        self._queue = filters.get("queue", "")
-        self._spared_queues: set[str] = set()
+        self._queue = filters.get("queue", "")  # empty for all queues
+        self._skipped_queues: set[str] = set()
 
     def search_filters(self) -> TaskFilters:
         search = self._filters.copy()
@@ -155,19 +161,19 @@ class _Selection:
         return search
 
     async def narrow(self, candidates: AsyncIterator[TaskInfo]) -> AsyncIterator[TaskInfo]:
-        """Apply `finished_before`, and spare the dead letters of subscriptions unless their queue was named."""
+        """Apply `finished_before`, and skip the dead letters of subscriptions unless their queue was named."""
         async for task in candidates:
             has_finished_in_time = task.state in FINISHED and task.time_ms < self.finished_before_ms
-            if "finished_before" in self._filters and not has_finished_in_time:
+            if self._skips_late_tasks and not has_finished_in_time:
                 continue
             if task.queue.startswith(SUBSCRIPTION_QUEUE) and not self._queue:
-                self._spared_queues.add(task.queue)
+                self._skipped_queues.add(task.queue)
             else:
                 yield task
 
-    def warn_of_spared_queues(self) -> None:
-        if self._spared_queues:
-            names = ", ".join(sorted(self._spared_queues)[:REASONS_MAX])
+    def warn_of_skipped_queues(self) -> None:
+        if self._skipped_queues:
+            names = ", ".join(sorted(self._skipped_queues)[:REASONS_MAX])
             warn(f"matching dead letters of subscriptions stay; to delete them, filter by their queue: {names}")
 
 

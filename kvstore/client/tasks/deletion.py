@@ -51,6 +51,12 @@ class DeletionOptions:
         return None
 
 
+def _pruned_task(id_: str) -> TaskInfo:
+    """Describe a task of which only its completion is known. It counts as a run, so that any children are found."""
+    status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
+    return TaskInfo.of(status)
+
+
 @final
 class Deletion:
     """One call of `delete` or `delete_all`. `dismiss` is `TaskCalls.dismiss`, which deletes a single task."""
@@ -70,20 +76,20 @@ class Deletion:
         """Delete the task that the program has named. Raises `PreconditionFailed` if that task itself must stay."""
         try:
             task = await self._tasks.get(id_, exact=exact, timeout=self._timeout)
-            exact = True  # from here on, the id is the one that the cluster stores
+            is_task_id_exact = True
         except NotFound as error:
             if error.reason_code != Reason.RESULT_PRUNED:
                 raise
-            # Pruning has left only the fact that the task completed. Treat the task as a workflow run, so that any
-            # children are still found.
-            status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
-            task = TaskInfo.of(status)
+            task = _pruned_task(id_)
+            is_task_id_exact = exact
 
-        reason = self._options.reason_to_keep(task) or await self._postpone_if_group_needs(task)
+        reason = self._options.reason_to_keep(task)
+        if reason is None:
+            reason = await self._postpone_if_group_needs(task)
         if reason:
             raise PreconditionFailed(f"cannot delete the task: {reason}")
         self._progress.visited.add(task.id)
-        await self._delete_with_parts(task, self._options.concurrency, exact)
+        await self._delete_with_parts(task, self._options.concurrency, is_task_id_exact)
 
     async def delete_each(self, tasks: AsyncIterator[TaskInfo]) -> None:
         batch: list[TaskInfo] = []
@@ -103,7 +109,8 @@ class Deletion:
 
     async def _delete_batch(self, tasks: Sequence[TaskInfo]) -> None:
         # Let all deletions finish before raising an error, so that nothing is deleted after the call has failed.
-        for error in await asyncio.gather(*map(self._delete_or_refuse, tasks), return_exceptions=True):
+        errors = await asyncio.gather(*map(self._delete_or_refuse, tasks), return_exceptions=True)
+        for error in errors:
             if error is not None:
                 raise error
 
@@ -111,8 +118,9 @@ class Deletion:
         """Delete a task that a filter or a search for parts has found. A refusal is recorded, not raised."""
         if task.id in self._progress.visited:
             return
-        # A partial match is not marked as visited, because it may still be deleted as a part of another task.
         if task.is_partial_match:
+            # The filter `text` may have matched only a piece of a longer word. The task is not marked as visited,
+            # because it may still be deleted together with another task.
             self._progress.refuse(
                 task.id, "the text may be a part of a longer word, number or address; delete the task by id"
             )
@@ -120,7 +128,9 @@ class Deletion:
 
         self._progress.visited.add(task.id)
         try:
-            reason = self._options.reason_to_keep(task) or await self._postpone_if_group_needs(task)
+            reason = self._options.reason_to_keep(task)
+            if reason is None:
+                reason = await self._postpone_if_group_needs(task)
             if reason:
                 self._progress.refuse(task.id, reason)
             else:
@@ -157,7 +167,7 @@ class Deletion:
             if isinstance(part, Unreadable):
                 self._progress.refuse(part.id, "the user may not read its queue")
                 continue
-            if not is_permission_checked:
+            if not is_permission_checked:  # the check costs a request, so it waits until there is a part to delete
                 await self._check_may_delete(task, exact)
                 is_permission_checked = True
 

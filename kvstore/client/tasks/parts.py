@@ -67,12 +67,12 @@ class PartFinder:
                 yield part
 
     async def _group_members(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
-        """Yield the members of the group whose final task is `task`. Their ids are derived from that task."""
+        """Yield the members of the group whose final task is `task`. Any other task has a `group_size` of 0."""
         known_ids: set[str] = set()
         for id_ in _expected_member_ids(task):
             if id_ in self._deleted_ids:
                 known_ids.add(id_)
-            elif part := await self._read_part(task, id_):
+            elif part := await self._look_up_member(task, id_):
                 known_ids.add(id_)
                 yield part
         if len(known_ids) >= task.group_size:
@@ -82,22 +82,24 @@ class PartFinder:
         for id_ in await self._group_scan.members(task):
             if id_ in known_ids:
                 continue
-            if part := await self._read_part(task, id_):
+            if part := await self._look_up_member(task, id_):
                 yield part
 
     async def _children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
         """Yield a run's children. In place of a child that has expired, yield that child's children."""
         journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
-        unlisted = _child_entries(journal)
+        unseen_children = _child_entries(journal)
         async for child in self._calls.find_all(parent=run.id, timeout=self._timeout):
-            unlisted.pop(child.id, None)
+            unseen_children.pop(child.id, None)
             yield child
 
         # The remaining children are deleted, unreadable or expired.
-        for id_, entries in unlisted.items():
+        for id_, entries in unseen_children.items():
             if id_ in self._deleted_ids:
                 continue
-            if unreadable := await self._read_part(run, id_):
+            # A child is no group member, so this look-up only finds out whether access to it is denied.
+            unreadable = await self._look_up_member(run, id_)
+            if unreadable:
                 yield unreadable
             else:
                 async for grandchild in self._children_of_expired(id_, entries):
@@ -112,19 +114,19 @@ class PartFinder:
         async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
             yield child
 
-    async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | Unreadable | None:
+    async def _look_up_member(self, task: TaskInfo, id_: str) -> TaskInfo | Unreadable | None:
         """Return the member of `task` with this id, `Unreadable` if access is denied, or None if there is none."""
         unreadable = None
-        # The cluster qualifies an id with its queue only if another task has the plain id, so stop at a free id.
+        # A member is stored under its plain id or, if another task had taken that, under an id qualified by its queue.
         for stored_id in (id_, qualified(task.queue, id_)):
             try:
                 candidate = await self._calls.get(stored_id, timeout=self._timeout)
                 if candidate.then == task.id:
                     return candidate
             except PermissionDenied:
-                unreadable = Unreadable(id_)
+                unreadable = Unreadable(id_)  # this may be that other task, so still try the qualified id
             except NotFound:
-                break
+                break  # if the plain id is not taken, no qualified id was needed
         return unreadable
 
 
@@ -137,7 +139,7 @@ class _GroupScan:
         self._timeout = timeout
         # The start and end of the period scanned so far, in Unix ms.
         self._scanned_period: tuple[int, int] | None = None
-        # For the id of each final task, the submission time of each of its members by the member's id.
+        # final task's id -> member's id -> when the member was submitted, in Unix ms
         self._members: dict[str, dict[str, int]] = {}
         self._lock = asyncio.Lock()
 

@@ -33,28 +33,31 @@ class SubmittingCalls(TaskCallsBase):
 
         # The cluster normally recognises a retry by the tasks' ids, which saves an idempotency key.
         needs_idempotency_key = txn is not None
-        for task in tasks:
+        for task in tasks:  # one pass without helper functions, because every submission runs through here
             if not task.id:
                 task.id = new_id()
-            if task.unique_key or task.keep_ms or not is_generated(task.id):
-                # By the time of a retry, the cluster may have forgotten this id, or may report a duplicate task.
-                needs_idempotency_key = True
 
+            if task.keep_ms:
+                needs_idempotency_key = True  # the cluster may have forgotten the id by the time of a retry
+            elif task.unique_key or not is_generated(task.id):
+                needs_idempotency_key = True  # a retry could not be told from another program's duplicate
         write = self._write if needs_idempotency_key else self._write_without_key
-        request = pb.TaskSubmitRequest(tasks=tasks, **await self._txn_field(txn, timeout))
+
+        txn_field = await self._txn_field(txn, timeout)  # raises if the cluster does not support the transaction
+        request = pb.TaskSubmitRequest(tasks=tasks, **txn_field)
         with tracing.sending(request, self._calls):
             response = await write(lambda e: e.tasks.Submit, request, timeout)
 
         ids = tuple(response.ids[:])  # slicing a protobuf list is faster than iterating over it
-        outcome = None
+        txn_outcome = None
         if txn is not None:
-            outcome = txn_result(response)
+            txn_outcome = txn_result(response)
 
         reports_duplicates = response.repeated or response.duplicates
-        is_one_task_with_own_id = len(tasks) == 1 and ids == (tasks[0].id,)
-        if is_one_task_with_own_id and not reports_duplicates:  # the common case, which needs no search
-            return Submitted(ids, repeated=False, txn=outcome)
-        return Submitted(ids, response.repeated, outcome, _duplicate_ids(tasks, response))
+        is_one_task_with_requested_id = len(tasks) == 1 and ids == (tasks[0].id,)
+        if is_one_task_with_requested_id and not reports_duplicates:  # the common case, which skips `_duplicate_ids`
+            return Submitted(ids, repeated=False, txn=txn_outcome)
+        return Submitted(ids, response.repeated, txn_outcome, _duplicate_ids(tasks, response))
 
     async def submit_group(
         self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
@@ -102,6 +105,7 @@ def _link_group(members: Sequence[Task], final_task: Task) -> None:
 
 
 def _duplicate_ids(tasks: Sequence[Task], response: pb.TaskSubmitResponse) -> tuple[str, ...]:
+    """Return the requested ids of the tasks that were skipped, because their id or unique key was taken."""
     if response.duplicates:
         return tuple(tasks[position].id for position in response.duplicates)
 

@@ -25,7 +25,7 @@ BLAMELESS: Final = (
 )
 
 
-def count_failure(earlier: int, subscription: str, error: ClientError) -> int:
+def count_and_log_failure(earlier: int, subscription: str, error: ClientError) -> int:
     """Add one to the `earlier` failures of a call, and return the sum. Log failure number 2, 4, 8 and so on."""
     tries = earlier + 1
     is_power_of_two = tries.bit_count() == 1

@@ -1,4 +1,4 @@
-"""Reports gaps (unread messages that were pruned) to the consumers of both kinds of subscription.
+"""Reports gaps (unread messages that were pruned) to consumer groups and to ordered subscribers.
 
 A subscription reads ahead of its consumer, so it buffers a gap among its messages, as a `PendingGap`. The gap is
 reported and marked as seen only when the consumer reaches it. If the consumer stops earlier, the next consumer gets it.
@@ -65,7 +65,7 @@ class PendingGap:
         run(self.mark_seen())
 
 
-def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
+def gap_error_of(attempt: TaskAttempt) -> MessagesPruned | None:
     """Return a `MessagesPruned` error if the attempt represents a gap, or None if it is an ordinary message."""
     # The cluster names such a task after the pruned revisions, as in "gap 120 180".
     match attempt.task.name.split():
@@ -89,13 +89,14 @@ class _Cursor:
     def starts_before(self, revision: int) -> bool:
         return self.request.from_revision < revision
 
-    def skip_pruned(self, retained: TaskSkipPrunedResponse) -> None:
-        if retained.HasField("gap"):
-            self.offset = retained.gap.last_revision, END_OF_REVISION
-        if self.starts_before(retained.from_revision):
-            self._start_at(retained.from_revision)
+    def skip_pruned(self, pruning: TaskSkipPrunedResponse) -> None:
+        """Count a gap as read. Even without a gap, start no earlier than the history that is left."""
+        if pruning.HasField("gap"):
+            self.offset = pruning.gap.last_revision, END_OF_REVISION
+        if self.starts_before(pruning.from_revision):
+            self._start_at(pruning.from_revision)
 
-    def skip_read(self) -> None:
+    def resume_after_offset(self) -> None:
         """Let the next stream start after the changes that the last one has delivered."""
         revision, _ = self.offset
         has_read_changes = revision > 0 and revision >= self.request.from_revision
@@ -116,28 +117,30 @@ async def follow_past_gaps(
     changes of the last revision may be yielded again.
     """
     cursor = _Cursor(request, after)
-    retained = await _find_retained_start(calls, name, cursor.offset)
+    pruning = await _query_pruning(calls, name, cursor.offset)
     while True:
-        if retained.HasField("gap"):
-            yield MessagesPruned(name, retained.gap.first_revision, retained.gap.last_revision)
-        cursor.skip_pruned(retained)
+        if pruning.HasField("gap"):
+            yield MessagesPruned(name, pruning.gap.first_revision, pruning.gap.last_revision)
+        cursor.skip_pruned(pruning)
 
         try:
-            known_revision = request.from_revision - 1
-            stream = follow_lists(calls, request, calls.timeout, known_revision, _ignore_warning)
+            known_revision = cursor.request.from_revision - 1  # the cluster has reached at least this revision
+            stream = follow_lists(calls, cursor.request, calls.timeout, known_revision, _ignore_warning)
             async with aclosing(stream) as batches:
                 async for batch in batches:
                     cursor.note_read(batch[-1])
                     yield batch
-        except RevisionError:
-            retained = await _find_retained_start(calls, name, cursor.offset)
-            if cursor.starts_before(retained.from_revision):
-                continue
+        except RevisionError:  # pruning may have overtaken the stream
+            pruning = await _query_pruning(calls, name, cursor.offset)
+            if cursor.starts_before(pruning.from_revision):
+                continue  # the next round skips what was pruned
             raise  # there is nothing to skip, so pruning was not the cause
         except (Unavailable, QuotaExceeded, RateLimited) as error:
-            cursor.skip_read()
+            cursor.resume_after_offset()
             await _pause_after(error)
-        retained = await _find_retained_start(calls, name, cursor.offset)
+
+        # More may have been pruned while there was no stream.
+        pruning = await _query_pruning(calls, name, cursor.offset)
 
 
 def _ignore_warning(_text: str) -> None:
@@ -151,8 +154,8 @@ async def _pause_after(error: Exception) -> None:
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _find_retained_start(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
-    """Query where the retained changes after an offset begin."""
+async def _query_pruning(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
+    """Query what was pruned after an offset: the `gap`, if any, and where the rest begins (`from_revision`)."""
     revision, sub = after
     request = TaskSkipPrunedRequest(name=name, after=Place(revision=revision, sub=sub))
     while True:

@@ -6,6 +6,12 @@ from the buffer. So prefetched messages cannot time out, and a failure is attrib
 Each message is a task in the group's queue, and a fencing token identifies its attempt. A *gap* stands for messages
 that were pruned before the group read them. If a timeout or the count of attempts depends on when an attempt starts,
 the cluster must confirm that start (`must_confirm`) before the program gets the message.
+
+The inbox and its receiver share this state:
+
+    buffer            the receiver appends to it and sets `wakeup`; the inbox takes from it
+    assigned          the tokens that this consumer still holds; the inbox only reads them
+    handling_token    set by the inbox: the message to blame if the program fails now, or None
 """
 
 import asyncio
@@ -45,7 +51,7 @@ class Inbox:
         self.receiver = Receiver(client, tasks, queue, prefetch, ttl, on_gap)
         self._was_ever_opened = False
         self._is_closed = False
-        self.is_start_stored = False  # whether the cluster has recorded the start of the last delivered message
+        self.is_start_stored = False  # whether the cluster has confirmed the start of `next`'s last message
 
     async def open(self, timeout: float) -> None:
         """Open a session as soon as a member responds. Raises Unavailable after `timeout` seconds."""
@@ -101,7 +107,7 @@ class Inbox:
             self.raise_if_client_closed()
             self.raise_background_error()
             self.receiver.ensure_running()
-            if self.receiver.is_handler_stuck:
+            if self.receiver.is_handler_stuck:  # it asks for the next message, so it has recovered
                 self.receiver.accept_messages_again()
 
             entry = None
@@ -127,7 +133,7 @@ class Inbox:
             attempt = entry
             delivery = _decode(entry)
 
-        if isinstance(delivery, _Malformed):
+        if isinstance(delivery, _Malformed):  # dead-letter it, even if this call is cancelled
             await asyncio.shield(self.receiver.fail(attempt.task.id, attempt.token, delivery.reason, is_final=True))
             return None
         if self.receiver.stream is None or not self.is_assigned(attempt.token):
@@ -135,15 +141,15 @@ class Inbox:
 
         try:
             is_started = await self.receiver.stream.start(attempt)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # leave the entry for the next call
             self.receiver.buffer.appendleft(entry)
             self.receiver.wakeup.set()
             raise
-        if not is_started or not self.is_assigned(attempt.token):
+        if not is_started or not self.is_assigned(attempt.token):  # it may have been reassigned during the wait
             return None
 
         self.receiver.session.run_timeout = attempt.task.run_timeout_ms / 1000
-        if isinstance(delivery, Message):
+        if isinstance(delivery, Message):  # a gap is never blamed for a failure
             self.receiver.handling_token = delivery.token
             self.is_start_stored = must_confirm(attempt)
         return delivery

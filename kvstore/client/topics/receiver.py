@@ -19,7 +19,7 @@ from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.tasks.work import WorkStream
 from kvstore.client.topics.failures import PRUNED
-from kvstore.client.topics.gaps import PendingGap, gap_in
+from kvstore.client.topics.gaps import PendingGap, gap_error_of
 from kvstore.client.topics.options import OnGap
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import retry_rate_limited
@@ -198,7 +198,7 @@ class Receiver:
 
     async def _handle_missing_message(self, attempt: TaskAttempt) -> None:
         """Buffer the attempt if it stands for a gap. Otherwise its message is pruned or erased, so dead-letter it."""
-        pruned = gap_in(attempt)
+        pruned = gap_error_of(attempt)
         if pruned is None:
             log.warning("dead-lettering a message", id=attempt.task.id, reason=PRUNED)
             await self.fail(attempt.task.id, attempt.token, PRUNED, is_final=True)

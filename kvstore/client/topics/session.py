@@ -2,6 +2,9 @@
 
 The lease is normally renewed on the handler's loop. A watchdog on the process's background loop (blocking/) pings the
 handler's loop, and renews the lease over a connection of its own while that loop does not respond.
+
+If the loop is blocked or the lease may have expired, the watchdog also sets `needs_pause`. The consumer checks that
+flag before each delivery. If it is set, the consumer awaits `pause`, which waits until the lease's state is known.
 """
 
 import asyncio
@@ -27,7 +30,7 @@ PING_SECONDS_MAX: Final = 0.5
 # A renewal may be noticed some time after it happened, so trust it for only this fraction of the TTL.
 TRUSTED_PART: Final = 0.8
 RENEWALS_PER_TTL: Final = 4  # while the handler's loop is blocked
-RENEWAL_TIMEOUTS_PER_TTL: Final = 3
+RENEWAL_TIMEOUTS_PER_TTL: Final = 3  # one renewal may take a third of the TTL
 
 
 @final
@@ -115,12 +118,14 @@ class SubscriptionSession(Session):
         """Yield to the event loop. If the lease may have expired, wait until it is renewed or known to be lost."""
         await asyncio.sleep(0)
         # This polls, because either of two threads may renew the lease.
-        while self._may_have_expired() and not self.is_lost:  # noqa: ASYNC110
+        while True:
+            self._last_renewal.catch_up(self._lease_keep_alive)
+            if not self._may_have_expired() or self.is_lost:
+                break
             await asyncio.sleep(RETRY_SECONDS)
         self.needs_pause = False
 
     def _may_have_expired(self) -> bool:
-        self._last_renewal.catch_up(self._lease_keep_alive)
         return self._last_renewal.age > TRUSTED_PART * self._lease_keep_alive.ttl
 
     # The watchdog, which runs on the background loop
@@ -132,13 +137,14 @@ class SubscriptionSession(Session):
         async with AsyncExitStack() as stack:
             while not (self.is_lost or handler_loop.is_closed()):
                 is_blocked = self._ping.is_unanswered
+                self._last_renewal.catch_up(self._lease_keep_alive)
                 if self._may_have_expired() or is_blocked:
                     self.needs_pause = True
 
                 if not is_blocked:
                     self._ping.send(handler_loop)
                 elif connect is not None and self._should_renew(ttl):
-                    if second_client is None:
+                    if second_client is None:  # connect only now, since most handlers never block for so long
                         connected: LeaseCalls = await stack.enter_async_context(connect())
                         second_client = connected
                     await self._renew(second_client, ttl)

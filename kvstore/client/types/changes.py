@@ -24,7 +24,8 @@ class TtlChange:
 
     @classmethod
     def of(cls, message: history_pb2.TtlChange) -> TtlChange:
-        return cls(message.ttl_ms / 1000 or None, message.user, message.time, message.follows_gap)
+        ttl = message.ttl_ms / 1000 if message.ttl_ms else None
+        return cls(ttl, message.user, message.time, message.follows_gap)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,7 @@ class Change:
 
     @classmethod
     def of(cls, message: history_pb2.Change) -> Change:
+        # The arguments are in the order of the fields. Keywords would be slower, and this runs for every change.
         return cls(
             Event.of(message.event),
             message.time,
@@ -67,8 +69,11 @@ _NOT_DECODED: Final = cast(Change, None)  # stands in for a lazy `change` while 
 class _LazyChange:
     """Decodes `Message.change` on first use. It accounts for most of a message's cost, and few consumers need it.
 
-    `change` is a public field of the dataclass, so it cannot be a property. Instead, `Message._of_attempt` leaves its
-    slot empty. Python then calls `__getattr__`, which fills the slot from `_encoded_change`.
+    `change` is a public field of the dataclass, so it cannot be a property. Instead:
+
+    1. `Message._of_attempt` constructs the message with the placeholder `_NOT_DECODED`.
+    2. It empties the slot `change`, and fills `_encoded_change`. The methods of `object` get past `frozen=True`.
+    3. Reading the empty slot makes Python call `__getattr__`, which decodes the change into that slot.
     """
 
     __slots__ = ("_encoded_change",)
@@ -106,11 +111,11 @@ class Message(_LazyChange):
         return cls._decode(change, kv.key, kv.value, attempt, task, token)
 
     @classmethod
-    def _of_attempt(cls, attempt: tasks_pb2.TaskAttempt) -> Message:
-        """Return the message that a consumer group delivers with this attempt. Its `change` is decoded lazily."""
-        change = attempt.change
+    def _of_attempt(cls, assignment: tasks_pb2.TaskAttempt) -> Message:
+        """Return the message that a consumer group delivers to a consumer. Its `change` is decoded lazily."""
+        change = assignment.change
         kv = change.event.kv
-        message = cls._decode(_NOT_DECODED, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
+        message = cls._decode(_NOT_DECODED, kv.key, kv.value, assignment.number, assignment.task.id, assignment.token)
 
         object.__delattr__(message, "change")  # the first access then goes to `_LazyChange.__getattr__`
         # Keep the change as bytes, because the protobuf object would keep the whole response in memory.
@@ -122,7 +127,11 @@ class Message(_LazyChange):
         """Split a stored key into the topic and the ordering key, and its value into the body and the headers."""
         topic_and_key = topics.split_key(key)
         if topic_and_key is None:  # an ordinary key
-            return cls(change, "", key, value, {}, attempt, task, token)
-        topic, message_key = topic_and_key
-        body, headers = topics.decode(value)
+            topic = ""
+            message_key = key
+            body = value
+            headers: dict[str, str] = {}
+        else:
+            topic, message_key = topic_and_key
+            body, headers = topics.decode(value)
         return cls(change, topic, message_key, body, headers, attempt, task, token)

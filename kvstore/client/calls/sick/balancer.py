@@ -26,11 +26,12 @@ class Balancer:
     """Tracks whether one endpoint is a load balancer, and whether a member behind it hangs."""
 
     def __init__(self, query: Query, detector: HangDetector) -> None:
+        """query: sends one *probe*, a cheap request whose response names the member."""
         self.is_present = False  # different members have responded on one connection
         self.samples_left = SAMPLES
         self._detector = detector
         self._query = query
-        self._member_id = 0  # the member of the last sampled response
+        self._member_id = 0  # the member of the last sampled response, or 0 if there is none
 
     @property
     def may_be_present(self) -> bool:
@@ -47,6 +48,9 @@ class Balancer:
             self.is_present = True
         self._member_id = member_id
 
+    def restart_sampling(self) -> None:
+        self.samples_left = SAMPLES
+
     def reconnecting(self) -> None:
         """Forget the last member. Only different members on the same connection prove a load balancer."""
         self._member_id = 0
@@ -59,8 +63,9 @@ class Balancer:
         return True
 
     def probe(self, interval: float = 0.0) -> None:
-        """Send concurrent queries in the background, to reveal a load balancer and a hung member behind it."""
+        """Send a round of probes in the background, unless the last round was less than `interval` seconds ago."""
         if self.may_be_present:
+            # Any of the probes may reach a hung member (`suspects`), and none goes to another endpoint (`witnesses`).
             self._detector.probe(suspects=[self._take_sample] * PROBES, witnesses=[], interval=interval)
 
     async def _take_sample(self) -> None:
@@ -83,7 +88,7 @@ class Balancer:
                     # Other requests have been sent since `first`, so a single copy might reach the hung member too.
                     # Only two consecutive copies are sure to reach different members.
                     return await first_success([first, send(), send()])
-                self.probe()
+                self.probe()  # no hang is known yet, so look for one
         finally:
             first.cancel()
 
@@ -93,16 +98,16 @@ async def send_pair(send: Callable[[], Awaitable[T]], on_uncertain: Callable[[],
 
     on_uncertain: called before raising an error that only one copy has got. The other copy may have been applied.
     """
-    statuses: list[KvError] = []
+    statuses: list[KvError] = []  # of each copy that has failed; `first_success` raises only one of them
 
-    async def receive(response: Awaitable[T]) -> T:
+    async def record_failure(response: Awaitable[T]) -> T:
         try:
             return await response
-        except rpc_error() as failure:
+        except rpc_error() as failure:  # `rpc_error` returns the exception class, which is imported late
             statuses.append(error_of(failure))
             raise
 
-    pair = [receive(send()), receive(send())]
+    pair = [record_failure(send()), record_failure(send())]
     try:
         return await first_success(pair)
     except rpc_error() as failure:
@@ -120,7 +125,7 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
         if all(attempt.exception() for attempt in done):
             # If an unhealthy member has refused one copy, the other is at a healthy member, so wait for it without a
             # limit.
-            seconds = None if any(_is_diverted(attempt) for attempt in done) else PAIR_SECONDS
+            seconds = None if any(_is_refused_by_unhealthy_member(attempt) for attempt in done) else PAIR_SECONDS
             done, _ = await asyncio.wait(attempts, timeout=seconds)
 
         for attempt in done:
@@ -132,7 +137,7 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
             attempt.cancel()
 
 
-def _is_diverted(attempt: "asyncio.Future[Any]") -> bool:
+def _is_refused_by_unhealthy_member(attempt: "asyncio.Future[Any]") -> bool:
     error = attempt.exception()
     if not isinstance(error, rpc_error()):
         return False

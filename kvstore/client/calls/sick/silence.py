@@ -38,7 +38,7 @@ class HangProbe:
     """Probes a stream's member after a late message.
 
     A member that gets hardly any CPU time still sends a heartbeat now and then, but it takes long to notice its own
-    condition and to close its streams.
+    condition and to close its streams. Its silence never reaches the limit, so only probes reveal it.
     """
 
     def __init__(self, pool: EndpointPool, endpoint: Endpoint) -> None:
@@ -73,9 +73,9 @@ class SilenceTimer:
 
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
-        # Multiplies the allowed silence. It doubles with each timeout, because on a slow link a large message may delay
-        # the heartbeats behind it.
-        self._limit_factor = 1
+        # The silence is divided by this before it is compared with a limit. It doubles with each timeout, because on a
+        # slow link a large message may delay the heartbeats behind it.
+        self._silence_divisor = 1
         self._early_give_ups = 0  # the streams in a row that were given up early because of a hung member
 
         self._stream = _StreamState(HangProbe(pool, pool.preferred))
@@ -99,10 +99,10 @@ class SilenceTimer:
         # The first heartbeat is sent before any data, so only a later heartbeat shows that no large message is holding
         # up the stream.
         if self._stream.has_heartbeats:
-            self._limit_factor = 1
+            self._silence_divisor = 1
         self._stream.has_heartbeats = True
-        # A member marks frequent heartbeats with an undeclared field, which `ListFields` omits but `ByteSize` counts.
-        self._stream.has_slow_heartbeats = not message.ByteSize()
+        # A slow heartbeat is an empty message, whereas a frequent one carries a marker.
+        self._stream.has_slow_heartbeats = message.ByteSize() == 0
 
     def poll(self) -> bool:
         """Count a poll without a message, and return whether the stream should be given up."""
@@ -119,23 +119,20 @@ class SilenceTimer:
                 return True
 
         # Case 2: the silence has reached its limit.
-        scaled_silence = stream.silent_seconds / self._limit_factor
-        is_late = not stream.has_slow_heartbeats and scaled_silence > LATE_SECONDS
-        if scaled_silence >= self._allowed_silence(is_late):
-            self._limit_factor *= 2
+        scaled_silence = stream.silent_seconds / self._silence_divisor
+        expects_frequent_heartbeats = not stream.has_slow_heartbeats
+        is_late = expects_frequent_heartbeats and scaled_silence > LATE_SECONDS
+        can_move = is_late and self._pool.probe_for_alternative()  # probes cost requests, so only a late stream asks
+        allowed_silence = SILENT_SECONDS if can_move else MISSED_HEARTBEATS * HEARTBEAT_SECONDS
+        if scaled_silence >= allowed_silence:
+            self._silence_divisor *= 2
             return True
 
         # Case 3: the member hangs.
         if stream.hang_probe.poll(is_late):
-            self._limit_factor *= 2
+            self._silence_divisor *= 2
             return True
         return False
-
-    def _allowed_silence(self, is_late: bool) -> float:
-        """Return the limit in seconds. Probes cost requests, so only a late stream searches for another member."""
-        if is_late and self._pool.probe_for_alternative():
-            return SILENT_SECONDS
-        return MISSED_HEARTBEATS * HEARTBEAT_SECONDS
 
     def _probe_balancer(self) -> bool:
         """Probe the members behind a load balancer, and return whether earlier probes have found one that hangs."""

@@ -16,7 +16,7 @@ from kvstore.client.errors import ClientError, RateLimited, Unavailable
 from kvstore.client.logs import warn
 from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import Submitted, TaskCalls
-from kvstore.client.topics.failures import ALREADY_DONE, count_failure
+from kvstore.client.topics.failures import ALREADY_DONE, count_and_log_failure
 from kvstore.client.topics.ordered.stored_offset import StoredOffset
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.offsets import Offset, encode_offset
@@ -33,7 +33,7 @@ class Committer:
     def __init__(
         self,
         session: SubscriptionSession,
-        tasks: TaskCalls,
+        task_calls: TaskCalls,
         name: str,
         stored: StoredOffset,
         *,
@@ -42,7 +42,7 @@ class Committer:
     ) -> None:
         """reload_offset: updates `stored`. It raises SessionExpired if another subscriber has taken over."""
         self._client = session.client
-        self._tasks = tasks
+        self._task_calls = task_calls
         self._name = name
         self._stored = stored
         self._compare_lock_held = compare_lock_held
@@ -61,10 +61,13 @@ class Committer:
         """Commit an offset with the writes. Returns False if a comparison fails or the lock is lost."""
         async with self._commit_mutex:
             writes: list[txn.Operation] = [*operations, *tasks]
-            if offset > self._stored.offset:
-                self._last_commit = (offset, writes)
-            elif writes:
-                self._report_dropped_writes(offset, writes)
+            is_already_committed = offset <= self._stored.offset
+            if is_already_committed:
+                if writes:
+                    self._report_dropped_writes(offset, writes)
+                return True
+
+            self._last_commit = (offset, writes)
             return await self._commit_with_retries(offset, operations, compares, tasks)
 
     async def _commit_with_retries(
@@ -74,14 +77,15 @@ class Committer:
         while self._stored.offset < offset:
             self._stored.last_sent = offset  # if the response is lost, this tells our commit from a rival's
             try:
-                if not await self._try_commit(offset, operations, compares, tasks):
+                has_moved = await self._try_commit(offset, operations, compares, tasks)
+                if not has_moved:
                     return False
             except RateLimited as error:
                 await asyncio.sleep(error.retry_after)
             except ClientError as error:
                 if not (error.outcome_unknown or isinstance(error, Unavailable)):
                     raise
-                failures = count_failure(failures, self._name, error)
+                failures = count_and_log_failure(failures, self._name, error)
                 await asyncio.sleep(RETRY_SECONDS)
                 await self._reload_offset()  # ends the loop if the commit was applied after all
         return True
@@ -107,24 +111,24 @@ class Committer:
         then = [txn.put(self._stored.key, value), *operations]
         if not tasks:
             result = await self._client.txn(when, then)
-            await self._record_outcome(offset, value, result.succeeded)
+            await self._update_or_reload_offset(offset, value, result.succeeded)
             return self._stored.offset != offset_before
 
-        submitted = await self._tasks.submit(tasks, txn.txn(when, then))
+        submitted = await self._task_calls.submit(tasks, txn.txn(when, then))
         succeeded = submitted.txn is not None and submitted.txn.succeeded
         if submitted.duplicates and not succeeded:
             # Some of the tasks exist. If an earlier try of this commit has created them, the offset has moved too.
             await self._reload_offset()
             if self._stored.offset != offset_before:
                 return True
-            succeeded = await self._commit_without_duplicates(when, then, tasks, submitted)
+            succeeded = await self._commit_despite_duplicates(when, then, tasks, submitted)
         else:
             _warn_of_duplicates(tasks, submitted)
 
-        await self._record_outcome(offset, value, succeeded)
+        await self._update_or_reload_offset(offset, value, succeeded)
         return self._stored.offset != offset_before
 
-    async def _commit_without_duplicates(
+    async def _commit_despite_duplicates(
         self, when: Sequence[Compare], then: Sequence[txn.AnyRequest], tasks: Sequence[Task], submitted: Submitted
     ) -> bool:
         """Commit although unrelated tasks have the same ids. Unlike `submit`, `Client.txn` skips such duplicates."""
@@ -134,15 +138,15 @@ class Committer:
             result = await self._client.txn(when, then)
             _warn_of_duplicates(tasks, submitted)
         else:
-            result = await self._client.txn(when, [*then, *tasks])
+            result = await self._client.txn(when, [*then, *tasks])  # this warns of the duplicates by itself
         return result.succeeded
 
-    async def _record_outcome(self, offset: Offset, value: bytes, succeeded: bool) -> None:
+    async def _update_or_reload_offset(self, offset: Offset, value: bytes, succeeded: bool) -> None:
         if succeeded:
             self._stored.update(offset, value)
         else:
             self._stored.last_sent = None
-            await self._reload_offset()
+            await self._reload_offset()  # an earlier try may have moved the offset
 
 
 def _warn_of_duplicates(tasks: Sequence[Task], submitted: Submitted) -> None:

@@ -5,6 +5,7 @@
 3. a *gap*, which stands for changes that were pruned before they were read.
 
 A failure *rewinds* delivery: if the program has received 5, 6 and 7, and 5 fails, all three are delivered again.
+A rewind may discard `_reader` during any await. So a step that waits gets its reader as an argument.
 """
 
 import asyncio
@@ -62,6 +63,7 @@ class Delivery:
 
     @property
     def is_caught_up(self) -> bool:
+        """Whether the changes that existed when the reader started have all been delivered."""
         if self._reader is None or self._reader.backlog_end is None:
             return False
         return self._position.delivered >= self._reader.backlog_end
@@ -84,6 +86,7 @@ class Delivery:
         return self._deliver(reader.pending.popleft())
 
     def _deliver(self, change: Change) -> Change:
+        """Make the change the `current_change`, and move the position to it."""
         self._position.previous = self._position.delivered
         self.current_change = change
         self._position.delivered = change.event.kv.mod_revision, change.sub  # `offset_of`, inlined for speed
@@ -128,7 +131,7 @@ class Delivery:
         elif self._redelivery.next_attempt is not None:
             self.current_change = await self._redelivery.start_next()
         elif self._reader.pending:
-            await self._deliver_or_dead_letter(self._reader)  # a delivery sets `current_change`
+            await self._deliver_or_dead_letter(self._reader)  # sets `current_change`, unless it dead-letters
         elif self._reader.gap is not None:
             return self._reader.gap
         else:
@@ -255,13 +258,13 @@ class Delivery:
             attempts=failure.attempts,
             error=failure.error,
         )
+        store_dead_letter = partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, timeout=None)
         try:
-            await self._turn.session.retry(
-                partial(self._calls.repeat, lambda e: e.tasks.AddDeadLetter, request, timeout=None)
-            )
-        except PreconditionFailed:  # the subscription has changed, so it must be read again
+            await self._turn.session.retry(store_dead_letter)
+        except PreconditionFailed:  # the subscription has changed, so end this turn; the next one reads it again
             await self._turn.release_lock()
-        if self._turn.is_over:
+            return
+        if self._turn.is_over:  # the lock was lost during the request
             return
 
         offset = offset_of(reader.pending.popleft())

@@ -2,6 +2,9 @@
 
 With older members, or with an unsuitable name, a subscription stays unregistered. The cluster then has only its offset
 and its lock, and each subscriber brings its own keys and options.
+
+One RPC, SetOrderedSubscription, does everything. It returns the stored subscription, and with `keep=True` it does not
+overwrite an existing one. If there is none, a request with keys creates it, and any other raises `NotFound`.
 """
 
 from functools import partial
@@ -36,14 +39,17 @@ class Registration:
     async def register(self) -> None:
         """Create the subscription unless it exists."""
         if not self._has_source:
-            await self._open_existing()
+            await self._join_existing()  # updates `_is_registered`
         if not self._is_registered:
-            await self._create()
-        if self._request.subscription.HasField("retries") and not self._is_registered:
+            stored = await self._send(self._request)
+            self._is_registered = stored is not None
+
+        needs_dead_letters = self._request.subscription.HasField("retries")  # for a change that has no retries left
+        if needs_dead_letters and not self._is_registered:
             raise Unimplemented(UNREGISTERED)
 
-    async def _open_existing(self) -> None:
-        """Join the subscription if it exists, whichever keys it has. A request without keys cannot create one."""
+    async def _join_existing(self) -> None:
+        """Join the subscription if it exists, whichever keys it has."""
         request = self._copy_request()
         request.subscription.key = b""
         request.subscription.range_end = b""
@@ -51,10 +57,6 @@ class Registration:
             stored = await self._send(request)
         except NotFound:
             return
-        self._is_registered = stored is not None
-
-    async def _create(self) -> None:
-        stored = await self._send(self._request)
         self._is_registered = stored is not None
 
     async def read(self) -> pb.Subscription | None:
@@ -85,12 +87,13 @@ class Registration:
 
     async def _send(self, request: pb.TaskSetSubscriptionRequest) -> pb.Subscription | None:
         """Return the stored subscription, or None if the name or the cluster does not allow a registration."""
-        if not (self.name.isprintable() and 0 < len(self.name.encode()) <= NAME_BYTES_MAX):
+        is_valid_name = self.name.isprintable() and 0 < len(self.name.encode()) <= NAME_BYTES_MAX
+        if not is_valid_name:
             return None
+
+        set_subscription = partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, timeout=None)
         try:
-            response = await retry_rate_limited(
-                partial(self._calls.repeat, lambda e: e.tasks.SetOrderedSubscription, request, timeout=None)
-            )
+            response = await retry_rate_limited(set_subscription)
         except Unimplemented:
             return None
         warn(response.warning)

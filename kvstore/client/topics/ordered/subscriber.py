@@ -6,6 +6,9 @@
 
 Committing a change moves the subscription's offset past it, and so past all earlier changes. The exception is a dead
 letter that a user has retried (`Redelivery`), which is acknowledged as a task and never moves the offset.
+
+The program may hold a change that is *withdrawn*: it was dead-lettered, or is due to be delivered again after a
+failure. A change can be committed (`may_commit`) while it is not withdrawn and this subscriber holds the lock.
 """
 
 import asyncio
@@ -84,8 +87,9 @@ class Subscriber:
 
     async def _hand_over(self, error: str) -> None:
         """Store what the next subscriber must know, and release the lock."""
-        if self.delivery.run_timer.handler_task is not None:  # a run timeout is being handled
-            await self.delivery.run_timer.handler_task
+        recording_run_timeout = self.delivery.run_timer.handler_task
+        if recording_run_timeout is not None:
+            await recording_run_timeout
         await self.turn.acks.flush()
         if error and self.delivery.current_change is not None:
             await self.failed(self.delivery.current_change, error, is_final=False)
@@ -106,9 +110,11 @@ class Subscriber:
         if change is self.delivery.current_change or self._position.may_have_delivered(change):
             return change
 
+        # The change lies ahead of all that was delivered, so only its key can show that it belongs here.
         key = change.event.kv.key
         low, high = range_bounds(self._subscription.key, self._subscription.range_end)
-        is_subscribed = key == low or contains(low, high, key)  # the first key counts even if the range is empty
+        is_named_key = key == low  # `contains` would deny it if `range_end` is not above the key
+        is_subscribed = is_named_key or contains(low, high, key)
         if not is_subscribed:
             raise InvalidOption(f"the subscription {self._subscription.name} does not read the key {key!r:.200}")
         return change
@@ -137,7 +143,7 @@ class Subscriber:
 
         if self._is_redelivered(change):
             is_done = await self._redelivery.acknowledge(operations, compares, tasks)
-        elif self._position.is_withdrawn(change):  # it is due to be delivered again, or was dead-lettered
+        elif self._position.is_withdrawn(change):
             return False
         else:
             offset = offset_of(change)
@@ -153,6 +159,7 @@ class Subscriber:
 
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
+        # This runs for every change, so it inlines `_is_redelivered`, `finish_handling` and `offset_of`.
         if change is not self.delivery.current_change or change is self._redelivery.change:
             return False
         if self.delivery.run_timer.sleeping_task is not None:
@@ -163,7 +170,7 @@ class Subscriber:
             return False
 
         self.delivery.current_change = None
-        self.turn.acks.add(self._position.delivered)
+        self.turn.acks.add(self._position.delivered)  # the offset of `change`, which was delivered last
         return True
 
     async def ack(self, change: Change) -> None:

@@ -29,7 +29,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.recipes import lock_queue
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.topics.failures import count_failure
+from kvstore.client.topics.failures import count_and_log_failure
 from kvstore.client.topics.ordered.ack_sender import AckSender
 from kvstore.client.topics.ordered.committer import RETRY_SECONDS, Committer
 from kvstore.client.topics.ordered.stored_offset import StoredOffset
@@ -68,7 +68,7 @@ class Turn:
             compare_lock_held=self._compare_lock_held,
             reload_offset=self._reload_offset_or_end,
         )
-        self.advance = committer.advance
+        self.advance = committer.advance  # a forwarding method would cost each commit a call
         self.acks = AckSender(committer.advance, on_error=self.end)
 
     @property
@@ -86,26 +86,27 @@ class Turn:
 
     async def watch_lock(self) -> None:
         """End the turn when the lock is lost or the offset is moved back. Run this in the background."""
+        error: ClientError | None = None
         try:
-            error = await self._wait_for_loss()
+            await self._wait_for_loss()
+        except ClientError as failure:
+            error = failure
         finally:
-            if self.session.is_client_closed:  # closing the client may have cancelled a call of this task
+            # Closing the client may cancel this task, which then never gets to the last line.
+            if self.session.is_client_closed:
                 self.end(SessionExpired(CLIENT_CLOSED))
         self.end(error)
 
-    async def _wait_for_loss(self) -> ClientError | None:
-        """Wait until the turn cannot go on. If an error is the reason, return that error."""
-        try:
-            while True:
-                revision = await self._confirm_lock_or_end()
-                if revision is None:  # the lock is lost
-                    return None
-                if await self._has_offset_moved_back():
-                    return None
-                # This also returns after a restore with --mark-compacted, so even an idle subscriber notices one.
-                await self._wait_for_lock_deletion(revision)
-        except ClientError as error:
-            return error
+    async def _wait_for_loss(self) -> None:
+        """Wait until the lock is lost or the offset is moved back."""
+        while True:
+            revision = await self._confirm_lock_or_end()
+            if revision is None:  # the lock is lost
+                return
+            if await self._has_offset_moved_back():
+                return
+            # This also returns after a restore with --mark-compacted, so even an idle subscriber notices one.
+            await self._wait_for_lock_deletion(revision)
 
     async def _wait_for_lock_deletion(self, revision: int) -> None:
         wait = partial(lock_queue.wait_deleted, self._client, self._lock.key, revision)
@@ -148,11 +149,14 @@ class Turn:
         has_key = any(kv.create_revision == self._lock.revision for kv in result.kvs)
         if has_key and not self.session.is_lost:
             return result.header.revision
+        await self._handle_lock_loss()
+        return None
+
+    async def _handle_lock_loss(self) -> None:
         if await self.is_lease_lost():
             self._has_lease_expired = True
             await self._raise_if_taken_over()
         self.end()
-        return None
 
     async def is_lease_lost(self) -> bool:
         if self.session.is_lost:
@@ -167,12 +171,14 @@ class Turn:
         """
         lock_holder = await self._retry(partial(lock_queue.first, self._client, self._stored.key))
         value = await self._read_offset_key()
-        if self._has_next_turn:  # checked last, because the next turn may have begun during the reads
-            return  # the lock's holder may be this same subscriber, under a new lease
+
+        # The next turn may have begun, even during these reads. The holder may then be this same subscriber.
+        if self._has_next_turn:
+            return
         if lock_holder.kvs and lock_holder.kvs[0].key != self._lock.key:
             raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
 
-        self._stored.update_if_sent(value)
+        self._stored.update_if_sent(value)  # an own commit whose response was lost is no takeover
         if value != self._stored.value:
             raise SessionExpired(
                 "the subscriber's lease has expired, and another subscriber has taken over, "
@@ -222,5 +228,5 @@ class Turn:
             try:
                 return await call()
             except (Unavailable, RateLimited) as error:
-                failures = count_failure(failures, self._name, error)
+                failures = count_and_log_failure(failures, self._name, error)
             await asyncio.sleep(RETRY_SECONDS)
