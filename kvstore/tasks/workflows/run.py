@@ -7,6 +7,9 @@ An *operation* is one call of a step, a child, a sleep or a wait. For example, `
 
 A scheduler (engine/scheduler.py) delivers the entry. If the journal has none, it first starts the *action*, which calls
 `charge` and writes the entry. The function and its asyncio tasks, the *branches*, have an event loop of their own.
+
+An operation's first entry is its *record*. A later attempt *replays* the function, and answers its calls from the
+journal.
 """
 
 import asyncio
@@ -104,7 +107,8 @@ class Run(ABC):
         """Whether the function repeats what an earlier attempt has done, or can have no effect anyway."""
         if self.is_closed or self.journal.store.is_dry:
             return True
-        return self.replay.last_delivered <= self.journal.past.acted_until
+        last_handled_by_earlier_attempts = self.journal.past.acted_until  # an entry's number
+        return self.replay.last_delivered <= last_handled_by_earlier_attempts
 
     @property
     def poll_seconds(self) -> float:
@@ -151,6 +155,7 @@ class Run(ABC):
         if self.is_closed:  # a function that catches every exception in a loop must not block the event loop
             return True
         # After a `throw` into a coroutine, Python hides its callers' `except` blocks until it has yielded once.
+        # `receive` needs to see them, for `is_handling_error()`.
         return operation.branch.proxy.was_thrown_into
 
     def _load_records(self) -> None:
@@ -173,10 +178,10 @@ class Run(ABC):
         if asyncio.get_running_loop() is not self.loop:
             raise LookupError("this works only on the event loop on which the workflow's function was started")
         branch = self.loop.branches.current()
-        digest = self.replay.identity(kind, *identity)
-        call_hash = branch.next_id(digest, variant)
+        digest = self.replay.identity(kind, *identity)  # the same for all equal calls
+        call_hash = branch.next_id(digest, variant)  # unique to this call, and the same in every replay
         operation = self._operation_type(kind, name, digest, branch, call_hash)
-        self.replay.begin(operation)
+        self.replay.begin(operation)  # finds the key of its entries by that hash, or allocates a new key
         return operation
 
     def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
@@ -264,7 +269,8 @@ class Run(ABC):
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         """Note that a branch is about to raise. A subclass may return a future for which it must wait first."""
-        branch.has_failed_before = self.is_replaying
+        branch.has_failed_before = self.is_replaying  # keeps asyncio from logging the error in every replay
+        # If this is a `TimeoutError` that fails the run, resuming the run must restart the timer that caused it.
         self.causes.blame_timer(error, branch.last_timer_entries)
         return None
 

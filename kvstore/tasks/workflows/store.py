@@ -1,4 +1,7 @@
-"""The calls that one attempt of a run makes to the cluster."""
+"""A workflow run's client for its journal: `Store` calls the cluster, and `DryStore` only pretends to.
+
+The members of `Attempt` and of the task client that begin with `_` are hidden from users, but meant for this module.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -48,7 +51,8 @@ class Store:
         self.is_stopping = attempt._is_stopping
         self._attempt = attempt
         self._tasks = attempt._app.client.tasks
-        self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
+        # The simulated client for users' tests brings a clock of its own, which skips waits.
+        self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)
 
     def new_attempt(self, name: str, number: int) -> Attempt:
         """Return the object that `current()` returns during one try of a step. It inherits from the run's attempt."""
@@ -65,9 +69,9 @@ class Store:
 
     async def read(self, after: int) -> TaskJournalResponse:
         """Return a page of the entries after this number."""
-        first_page = self._attempt._journal
+        first_page = self._attempt._journal  # prefetched with the assignment of the task
         self._attempt._journal = None
-        if first_page is not None:  # it has come with the assignment of the task, and serves the first read
+        if first_page is not None:  # it serves only the first read
             return first_page
         return await self._retry(lambda: self._tasks._journal_page(self.id, after))
 
@@ -96,6 +100,7 @@ class Store:
 
     async def cancel_child(self, id_: str) -> None:
         with suppress(errors.NotFound, errors.PermissionDenied):
+            # `exact`: the id comes from the cluster, so no other queue is searched for it.
             await self._retry(lambda: self._tasks.cancel(id_, exact=True))
 
     async def resume_child(self, id_: str) -> None:
@@ -103,6 +108,7 @@ class Store:
         child = await self._retry(lambda: self._tasks.get(id_))
         if child.parent != self.id:
             raise errors.NotFound("another task has taken its id")
+        # `confirmed` turns off the warning that the child has already undone some of its work.
         await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
@@ -120,7 +126,7 @@ class Store:
                     raise
                 reporter = reporter or _WaitReporter(self._attempt, self.clock)
                 reporter.report_error(error)
-            self._attempt._on_outage()
+            self._attempt._on_outage()  # tells the worker that the attempt waits for the cluster, for whatever reason
             await asyncio.sleep(RETRY_SECONDS)
 
 
@@ -158,6 +164,7 @@ def _stop_run_if_fatal(error: errors.ClientError) -> None:
 
 
 def _is_transient(error: errors.ClientError) -> bool:
+    """Whether a retry may succeed. It may after `DataLoss`, which can mean that just one response was corrupt."""
     if isinstance(error, errors.QuotaExceeded | errors.RequestTooLarge):
         return False
     return is_outage(error) or isinstance(error, errors.DataLoss) or error.outcome_unknown

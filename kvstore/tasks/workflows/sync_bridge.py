@@ -39,11 +39,11 @@ class _Request(NamedTuple):
 
     operation: _Operation
     is_in_handler: bool  # the thread is handling an exception
-    reply: Future[Result]
+    future: Future[Result]
 
     def cancel(self) -> None:
-        if not self.reply.done():
-            self.reply.set_result(Result(error=asyncio.CancelledError()))
+        if not self.future.done():
+            self.future.set_result(Result(error=asyncio.CancelledError()))
 
 
 @final
@@ -52,6 +52,7 @@ class _Bridge:
 
     def __init__(self, loop: RunLoop) -> None:
         self._loop = loop
+        # The branch needs the user's calling line, as for error messages, but only the thread's stack shows it.
         self._note_calling_line = loop.branches.current().site_recorder_for_thread()
         self._inbox: asyncio.Queue[_Request | Result] = asyncio.Queue()
         self._is_closed = False
@@ -61,18 +62,19 @@ class _Bridge:
     def start(self, function: Callable[[], Any]) -> Awaitable[_Request | Result]:
         """Start the thread, and wait for its first message."""
         main = partial(self._thread_main, function)
-        start_thread = partial(start_in_thread, main, self._inbox.put_nowait, copy_context())
+        on_return = self._inbox.put_nowait  # the function's `Result` is the thread's last message
+        start_thread = partial(start_in_thread, main, on_return, copy_context())
         return self._loop.on_host(partial(self._give_turn, start_thread))
 
     def reply(self, request: _Request, result: Result) -> Awaitable[_Request | Result]:
         """Unblock the thread, and wait for its next message."""
-        unblock_thread = partial(request.reply.set_result, result)
+        unblock_thread = partial(request.future.set_result, result)
         return self._loop.on_host(partial(self._give_turn, unblock_thread))
 
     def close(self, last_message: _Request | Result | None) -> None:
         """Cancel the request for which the thread is waiting, and all its later ones."""
         self._is_closed = True
-        if not self._inbox.empty():
+        if not self._inbox.empty():  # the branch was interrupted before it could read the thread's newest message
             last_message = self._inbox.get_nowait()
         if isinstance(last_message, _Request):
             last_message.cancel()
@@ -100,7 +102,8 @@ class _Bridge:
         self._note_calling_line()
         request = _Request(operation, is_handling_error(), Future())
         self._loop.host.call_soon_threadsafe(self._receive, request)
-        return request.reply.result().value_or_raise()
+        outcome = request.future.result()  # blocks until the branch replies
+        return outcome.value_or_raise()
 
 
 async def run_branch(function: Callable[[], R]) -> R:
@@ -110,7 +113,7 @@ async def run_branch(function: Callable[[], R]) -> R:
     try:
         message = await bridge.start(function)
         while isinstance(message, _Request):
-            in_handler.set(message.is_in_handler)
+            in_handler.set(message.is_in_handler)  # the operation cannot see the thread's `except` blocks itself
             try:
                 result = Result(await message.operation())
             except BaseException as error:
@@ -136,7 +139,10 @@ def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
 
 
 def awaited(operation: F) -> F:
-    """Make an operation raise in an ordinary function, where it would never be awaited and silently do nothing."""
+    """Make an operation raise in an ordinary function, where it would never be awaited and silently do nothing.
+
+    In an async workflow it runs unchanged. Outside of any workflow, it yields once and then raises `LookupError`.
+    """
 
     @wraps(operation)
     def guarded(*args: Any, **kwargs: Any) -> Any:
@@ -151,6 +157,7 @@ def awaited(operation: F) -> F:
 
 async def _outside_a_run(operation: _Operation) -> Any:
     # This is reached when the garbage collector closes a workflow's coroutine that has ignored all cancellations. If
-    # the coroutine catches every exception in a loop, raising at once would spin for ever. Yielding first stops it.
+    # the coroutine catches every exception in a loop, an immediate `LookupError` from the operation would make it
+    # spin for ever. Yielding first stops it.
     await asyncio.sleep(0)
     return await operation()

@@ -1,7 +1,9 @@
 """Sleeping, and waiting for signals, in a workflow.
 
-A SLEEP or WAIT entry in the run's journal marks the start, and a TIMEOUT or SIGNAL entry the end. An error is *blamed*
-on the entries that have caused it, so that they are ignored if it fails the run and the run is resumed.
+A SLEEP or WAIT entry in the run's journal marks the start, and a TIMEOUT or SIGNAL entry the end.
+
+An error is *blamed* on the entries that have caused it. Suppose that `wait_for` times out, and that fails the run.
+If somebody resumes the run, it ignores the blamed WAIT and TIMEOUT entries, and so waits again.
 """
 
 import json
@@ -32,18 +34,18 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
         A sleep until a `datetime` must have a name.
     """
     run = current_run()
-    wait_ms = _checked_ms("duration", duration)
+    duration_or_time_ms = _checked_ms("duration", duration)
     if isinstance(duration, datetime):
-        # Only a name can identify this sleep. A time that each replay computes anew would start a new sleep each time.
+        # A time such as "now plus an hour" differs in each replay, so only a name can identify this sleep.
         check_name("a sleep until a time", name)
     elif name:
         check_name("a sleep", name)
 
-    operation = run.begin_operation("sleep", name, identity=[name or wait_ms])
+    operation = run.begin_operation("sleep", name, identity=[name or duration_or_time_ms])
     if not name:
-        run.note_sleep(operation, wait_ms)
-    begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
-    await end_of_wait(run, operation, begun, reason=f"sleep {name}".rstrip())
+        run.note_sleep(operation, duration_or_time_ms)  # lets a replay find the sleep if new code has moved it
+    start_entry = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _remaining_ms(run, duration)})
+    await end_of_wait(run, operation, start_entry, reason=f"sleep {name}".rstrip())
 
 
 @overload
@@ -84,19 +86,20 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
 
 
 def _signal_value(run: Run, entry: JournalEntry, name: str, value_type: Any) -> Any:
-    unknown = run.unknown_result(entry)
-    if unknown is not None:  # a dry run has invented the entry
-        return unknown
+    placeholder = run.unknown_result(entry)
+    if placeholder is not None:  # a dry run has invented the entry
+        return placeholder
 
-    warn(codec.key_warning(f"the signal {name}", entry.data, value_type))
+    warning_if_any = codec.key_warning(f"the signal {name}", entry.data, value_type)
+    warn(warning_if_any)
     if value_type in (bool, int, float) and entry.data.startswith(b'"'):
         log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=value_type.__name__)
     try:
         return codec.decode_untagged(json.loads(entry.data or b"null"), value_type)
     except Exception as error:  # a constructor or a validator may raise anything
-        unfit = ValueError(f"the signal {name} has an unfit value: {error}")
-        run.causes.blame(unfit, entry_numbers=[entry.number])
-        raise unfit from error
+        decode_error = ValueError(f"the signal {name} has an unfit value: {error}")
+        run.causes.blame(decode_error, entry_numbers=[entry.number])
+        raise decode_error from error
 
 
 def _checked_ms(option: str, value: Duration | datetime) -> int:
@@ -109,6 +112,7 @@ def _checked_ms(option: str, value: Duration | datetime) -> int:
 def _remaining_ms(run: Run, value: Duration | datetime) -> int:
     """Return how long to wait from now, by the cluster's clock."""
     if isinstance(value, datetime):
+        # the offset is that clock's lead over Unix time
         now_unix_ms = run.journal.clock.now_ms() - run.journal.offset_ms
         return max(time_ms("time", value) - now_unix_ms, 0)
     return max(duration_ms("duration", value), 0)

@@ -6,6 +6,9 @@ follows. So they see the same order of events in every replay.
 The journal sorts its undelivered entries into *slots*: one for each operation, and one for each signal's name. The
 first entry of a requested slot is an *offer*. *Events* are the entries that the cluster writes: signals, and the ends
 of children.
+
+An event is *postponed* while a timer that was due before its arrival has not fired, so that a timeout wins against a
+late signal even if no worker had the run at that time.
 """
 
 from collections import defaultdict
@@ -28,7 +31,7 @@ RequestSet: TypeAlias = dict[EntryRequest, None]  # an ordered set
 class Delivery(NamedTuple):
     """An entry, and the request that is going to receive it."""
 
-    rank: float
+    rank: float  # the position in the order of delivery: the entry's number, or a fraction to go between two
     slot: str
     entry: JournalEntry
     request: EntryRequest
@@ -67,7 +70,8 @@ class Deliveries:
         self._replay = replay
         self.requests: RequestSet = {}
         self.wait_count = 0  # the number of requests that only wait, such as sleeps
-        self.reasons: dict[str, int] = defaultdict(int)  # the number of requests with each reason
+        # The number of requests by the text that a suspended run shows for them, such as "retry of charge".
+        self.reasons: dict[str, int] = defaultdict(int)
         self._requests_by_slot: dict[str, RequestSet] = defaultdict(dict)
         self._offers: list[_Offer] = []  # a heap
         self._timers = _Timers()
@@ -103,9 +107,9 @@ class Deliveries:
                 del self.reasons[request.reason]
 
     def was_waiting_at(self, number: int) -> bool:
-        """Whether an open request was already recorded when the run was suspended after the entry `number`.
+        """Whether an operation that is open now had begun to wait, in an earlier attempt, by the entry `number`.
 
-        If not, the run was not waiting then: a stopping worker suspended it to hand it over to another worker.
+        This tells why that attempt was suspended there: to wait, or only because its worker was stopping.
         """
         operations = (request.operation for request in self.requests)
         return any(operation.has_record and operation.record_number <= number for operation in operations)
@@ -122,9 +126,11 @@ class Deliveries:
         return entry.number
 
     def select_next(self, events_blocked_from: float = inf) -> Delivery | None:
-        """Return the next delivery, and drop the offers before it that no request can take now.
+        """Drop the offers that no request can take now, and return the next delivery, which `deliver` carries out.
 
-        events_blocked_from: also drop the offers of events from this number on. `offer` brings them back.
+        A dropped entry is offered again when its slot gets a new request or, if postponed, when a timer ends.
+
+        events_blocked_from: also drop the events from this number on, until the caller offers them again.
         """
         while self._offers:
             offer = self._offers[0]

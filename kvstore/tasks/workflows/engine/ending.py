@@ -3,6 +3,8 @@
 - If the function returns, the task completes, and needs no further entry.
 - If it calls `continue_as_new`, the run writes a CONTINUED entry, is suspended, and starts again at once.
 - If it raises or was cancelled, the run writes a FAILED entry. It is not retried, but somebody may resume it.
+
+The worker represents each outcome other than a result as a `Failure`, even an ordinary suspension.
 """
 
 import asyncio
@@ -33,8 +35,8 @@ async def finish(run: Run, attempt: Attempt) -> Any:
             raise RunStopped(outcome) from error
         attempt._failure = await _record_failure(run, error)  # the worker reports this in place of the exception
         raise
-    attempt._received_signals = journal.received_signals
-    run.release()
+    attempt._received_signals = journal.received_signals  # the worker reports this with the result
+    run.release()  # only frees memory sooner; after an error, the traceback refers to the run anyway
     return result
 
 
@@ -106,7 +108,9 @@ def _entries_to_forget(run: Run, error: BaseException, *, is_cancelled: bool) ->
     journal = run.journal
     causes = sorted(run.causes.entries(error))
     if is_cancelled and not causes:
-        causes = sorted([*journal.index.cancel_requests, journal.index.cancelling_at])
+        # The error names no entries, so the causes are the clients' CANCEL entries and the run's CANCELLING entry.
+        cancelling_number = journal.index.cancelling_at
+        causes = sorted([*journal.index.cancel_requests, cancelling_number])
     return causes + sorted(_unseen_failures(run).difference(causes))
 
 

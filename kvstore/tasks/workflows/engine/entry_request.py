@@ -23,7 +23,8 @@ class EntryRequest(asyncio.Future[JournalEntry]):
 
     action: writes the entry, if the journal does not have it.
     signal: the name of the signal that it accepts, or "" for none.
-    due_ms: the cluster's time at which the action starts and signals are no longer accepted; 0 for no such time.
+    due_ms: the cluster's time at which the action starts, or 0 for at once. For a wait with a timeout, the action
+        writes the TIMEOUT entry, so a signal after this time is too late.
     reason: the text that a suspended run shows for this request, such as "retry of charge".
     is_wait: the operation only waits, as a sleep does. A run that ends or is cancelled may abandon it.
     """
@@ -48,22 +49,23 @@ class EntryRequest(asyncio.Future[JournalEntry]):
 
         self.task: asyncio.Task[object] | None = None  # runs the action
         self.context = copy_context()  # the caller's context variables, for the action
-        self.attempt_context = operation.branch.attempt_context  # the values that the worker had set among them
+        self.attempt_context = operation.branch.attempt_context  # the context variables that the worker had set
 
-        self.interrupt: Callable[[EntryRequest], None] | None = None  # stops a step; the run sets it for steps only
+        # The run sets this callback for a step, which must be stopped. Other requests are simply cancelled.
+        self.interrupt: Callable[[EntryRequest], None] | None = None
         self.is_interrupted = False
         self._cancel_message: object = None
 
     @property
     def slots(self) -> tuple[str, ...]:
-        """The names of the journal's queues of undelivered entries from which this request takes one."""
+        """Where this request's entry may arrive. A *slot* is one of the journal's queues of undelivered entries."""
         if self.signal:
             return self.operation.key, signal_slot(self.signal)
         return (self.operation.key,)
 
     @property
     def is_effect(self) -> bool:
-        """Whether the action runs a step or starts a child."""
+        """Whether the action runs a step or starts a child. After an interruption, it only writes an entry."""
         return self.operation.has_effect and not self.is_interrupted
 
     def cancel(self, msg: object = None) -> bool:
@@ -81,6 +83,7 @@ class EntryRequest(asyncio.Future[JournalEntry]):
         return True
 
     def accepts(self, entry: JournalEntry) -> bool:
+        """Whether the request takes this entry from one of its slots. While open, it refuses only a late signal."""
         if self.done():
             return False
         has_deadline = self.due_ms > 0

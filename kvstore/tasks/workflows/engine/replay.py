@@ -52,13 +52,17 @@ OperationT = TypeVar("OperationT", bound=Operation)
 
 
 class Replay(Generic[OperationT]):
-    """Assigns keys to operations, and tracks the records that no operation has claimed yet."""
+    """Assigns keys to operations, and tracks the records that no operation has claimed yet.
+
+    The subclasses in strict/ and lenient/ extend the small methods, and choose the type of the operations.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # records by key, in the journal's order
-        self.last_delivered = journal.continued.number  # the number of the newest delivered entry
-        self.unclaimed_patches: dict[str, JournalEntry] = {}  # those of them that record an applied patch
+        # The number of the newest delivered entry. A replay starts at 0, or at the last `continue_as_new`.
+        self.last_delivered = journal.continued.number
+        self.unclaimed_patches: dict[str, JournalEntry] = {}  # the unclaimed records of applied patches
         self._used_keys = set(journal.rewinds.discarded_keys)  # a rerun from a step must not find its old records
         self._last_suffixes: dict[str, int] = defaultdict(int)  # by identity: the number in the last key that was tried
 
@@ -78,28 +82,31 @@ class Replay(Generic[OperationT]):
         return digest(self._journal.continued.number, *values)
 
     def allocate_key(self, identity: str, branch: Branch | None = None) -> str:
-        """Allocate the next key for this identity that is neither in use, nor recorded for another call."""
+        """Allocate the next key for this identity that is neither in use, nor recorded for another call.
+
+        branch: the caller, or None if the key only serves as an id and gets no entry.
+        """
         while True:
             self._last_suffixes[identity] += 1
             key = f"{identity}.{self._last_suffixes[identity]}"
             if key in self._used_keys:
                 continue
-            owner = self._journal.index.branch_by_key.get(key)
-            if owner is None or self._is_successor(branch, owner, key):
+            owner_id = self._journal.index.branch_by_key.get(key)
+            if owner_id is None or self._is_successor(branch, owner_id, key):
                 return key
 
-    def _is_successor(self, branch: Branch | None, owner: int, key: str) -> bool:
-        """Whether the branch takes over a record from `owner`, the id of the branch that has made it.
+    def _is_successor(self, branch: Branch | None, owner_id: int, key: str) -> bool:
+        """Whether the branch takes over a record from `owner_id`, the id of the branch that has made it.
 
         A run may fail, and be resumed with code that makes the same call in another branch. That branch inherits the
         record if it had no entry before the run was resumed, and if the owner is not running.
         """
         if branch is None or key in self.unclaimed:  # the owner is still expected to claim such a record
             return False
-        return self._began_after_resume(branch, key) and owner not in branch.branches.live_ids
+        return self._began_after_resume(branch, key) and owner_id not in branch.branches.live_ids
 
     def _began_after_resume(self, branch: Branch, key: str) -> bool:
-        """Whether the branch has no entry yet, or the run was resumed between this record and its first entry."""
+        """Whether the branch has no entry yet, or the order is: the key's record, RESUME, the branch's first entry."""
         index = self._journal.index
         branch_start = index.first_number_by_branch.get(branch.id)
         if branch_start is None:
@@ -125,7 +132,7 @@ class Replay(Generic[OperationT]):
         self._used_keys.add(key)
         record_number = self._journal.index.first_number_by_key.get(key, 0)
         operation.key = key
-        is_from_earlier_attempt = record_number <= self._journal.past.loaded_until
+        is_from_earlier_attempt = 0 < record_number <= self._journal.past.loaded_until
         operation.record_number = record_number if is_from_earlier_attempt else 0
         self._remove_unclaimed(key)
 

@@ -26,6 +26,9 @@ from kvstore.tasks.workflows.run import Run
 
 DELIVERIES_MAX: Final = 200  # a replay yields to the worker's event loop after this many entries
 REASONS_MAX: Final = 10  # a suspension names at most this many things that the run waits for
+REASON_LENGTH_MAX: Final = 1000
+BLOCKED_LINES_MAX: Final = 5  # the error for a deadlock names at most this many lines of code
+IDLE_SECONDS_MIN: Final = 0.001
 DUE_AT_ONCE_MS: Final = 1  # a time in the past; 0 would suspend the run without a limit
 
 
@@ -48,18 +51,20 @@ class Scheduler(ABC):
             if not self.actions.is_any_running:
                 if self.is_finished:
                     return None
-                if self._is_leaving_steps_to_next_worker or not self._may_wake_without_entry:
+                can_suspend = self._is_leaving_steps_to_next_worker or not self._may_wake_without_entry
+                if can_suspend:
                     return self._suspension()
             await self._idle()
 
     async def deliver_all(self) -> None:
-        """Let the branches run and deliver entries, until they are blocked and no entry is requested."""
+        """Let the branches run and deliver entries until none is left. Then make the due actions ready to start."""
         for delivered in count(1):
             await self._run_branches()
             if not await self._deliver_next():
                 break
             if delivered % DELIVERIES_MAX == 0:
                 await asyncio.sleep(0)
+        # A dry run, which replays without effects, does not follow the real clock.
         if self.actions.next_due_ms() and not self.journal.store.is_dry:
             self.actions.advance_to(self.journal.clock.now_ms())
 
@@ -73,21 +78,21 @@ class Scheduler(ABC):
                 raise run.stop_error
 
             run.spin_detector.note_round(is_busy=run.loop.is_busy)
-            if run.spin_detector.may_block_soon:
+            if run.spin_detector.may_block_soon:  # a branch is still busy: let other runs have a turn, then go on
                 await asyncio.sleep(0)
             elif run.loop.host_calls:  # a branch has passed a call to the worker's event loop
                 await run.loop.finish_host_call()
             else:
                 break
         if self._may_wake_without_entry:
-            run.is_repeatable = False
+            run.is_repeatable = False  # the order of events now depends on timing, so a replay may see another
 
     async def _idle(self) -> None:
         """Wait until something has changed or an action is due. If nothing happens, read the new entries."""
         seconds = self.run.poll_seconds
         if due_ms := self.actions.next_due_ms():
             seconds = min(seconds, (due_ms - self.journal.clock.now_ms()) / 1000)
-        if not await self._wait_for_change(max(seconds, 0.001)):
+        if not await self._wait_for_change(max(seconds, IDLE_SECONDS_MIN)):
             await self.journal.refresh()
 
     async def _wait_for_change(self, seconds: float) -> bool:
@@ -121,13 +126,14 @@ class Scheduler(ABC):
             return suspension(until_ms=DUE_AT_ONCE_MS, reason="another worker")
         self._raise_if_deadlocked()
         reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))
-        return suspension(until_ms=self.actions.next_due_ms(), reason=reason[:1000])
+        return suspension(until_ms=self.actions.next_due_ms(), reason=reason[:REASON_LENGTH_MAX])
 
     def _raise_if_deadlocked(self) -> None:
         if self.deliveries.requests:
             return
         lines = sorted({branch.blocked_line() for branch in self.run.loop.branches.live})
-        problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
+        where = ", ".join(lines[:BLOCKED_LINES_MAX])
+        problem = f"the workflow is blocked at {where}, and no step, timer or signal can wake it"
         raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
 
     # For subclasses to implement

@@ -4,6 +4,9 @@
     2  STEP charge                   the second has returned; a last try that raises also gets a STEP entry
 
 The workflow learns the outcome only from these entries, so a replay that finds them does not call the function.
+
+A try may call the function several times, if its writes conflict with others. Each call gets its own `Attempt`, the
+object that `current()` returns in the function and that collects those writes.
 """
 
 import asyncio
@@ -66,13 +69,14 @@ class StepCall:
         # If the run fails and is resumed, `causes` tells which steps to try again.
         if entry.error:
             raise run.causes.blame(load_error(entry), [*failed_entry_numbers, entry.number])
-        run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, operation.branch is run.root))
+        is_in_root_branch = operation.branch is run.root
+        run.causes.note_return(ReturnedStep(entry.number, operation.is_handling_error, is_in_root_branch))
         return self._decode_result(entry)
 
     def _decode_result(self, entry: JournalEntry) -> Any:
-        unknown = self.run.unknown_result(entry)
-        if unknown is not None:  # a dry run, which only tests the workflow's code, has not called the function
-            return None if self.signature.returns_none else unknown
+        stand_in = self.run.unknown_result(entry)
+        if stand_in is not None:  # a dry run, which only tests the workflow's code, has not called the function
+            return None if self.signature.returns_none else stand_in
         result = decode_or_stop(self.run, self.signature.decode_result, entry.data)
         if self.operation.has_record and self.signature.contradicts(result):
             text = "a step's recorded result does not have its return type"
@@ -82,7 +86,7 @@ class StepCall:
     async def _try(self, try_number: int) -> None:
         """Call the function, and write an entry for its result or its exception."""
         journal = self.run.journal
-        if journal.store.is_dry:
+        if journal.store.is_dry:  # a dry run must have no effect, so it only pretends that the step has returned
             await journal.write(self.run.make_entry(self.operation, Kind.STEP))
             return
 
@@ -91,18 +95,18 @@ class StepCall:
         try:
             with tracing.step(self.operation.name, try_number):
                 await self._call_and_commit(try_number)
-            return
+            return  # the entry of a success is part of the commit
         except RunStopped:
             raise
         except BaseException as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():  # the step was interrupted, which is not a failure
                 raise asyncio.CancelledError from error
-            entry = self._report_failure(error, try_number, started)
-        await journal.write(entry)
+            failure_entry = self._report_failure(error, try_number, started)
+        await journal.write(failure_entry)
 
     def _report_failure(self, error: BaseException, try_number: int, started: float) -> JournalEntry:
-        """Log a failed try, and return the entry to write for it."""
+        """Log a failed try, and return its entry: RETRY if another try follows, or else STEP with the exception."""
         run = self.run
         failure = Failure.of(error)
         entry = failed_entry(run, self.operation, error, failure.error)
@@ -113,7 +117,7 @@ class StepCall:
             entry.kind = Kind.RETRY
             entry.wait_ms = wait_ms
             entry.data = b""  # only the last try's exception is stored
-            if not failure.is_requested:
+            if not failure.is_requested:  # a retry that the step itself has asked for is no error to show
                 run.step_failures[self.operation.key] = failure
         entry.took_ms = round(1000 * (asyncio.get_running_loop().time() - started))
 
@@ -137,7 +141,8 @@ class StepCall:
         if delay is not None:
             return duration_ms("after", delay)
 
-        task = Task(id=self._idempotency_key())  # the id seeds the jitter
+        # A step backs off by the same rule as a task with its options. The id seeds the jitter.
+        task = Task(id=self._idempotency_key())
         task.MergeFrom(self.template)
         return backoff_ms(task, try_number)
 
@@ -146,7 +151,7 @@ class StepCall:
         journal = self.run.journal
         loop = asyncio.get_running_loop()
         last_conditions = None
-        for conflicts in range(1, CONFLICTS_MAX + 1):
+        for call_number in range(1, CONFLICTS_MAX + 1):
             started = loop.time()
             attempt = journal.store.new_attempt(self.operation.name, try_number)
             attempt.idempotency_key = self._idempotency_key()
@@ -163,7 +168,7 @@ class StepCall:
             if txn is None or list(txn.compare) == last_conditions:
                 break
             last_conditions = list(txn.compare)
-            await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
+            await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * call_number))
         raise StepFailed(CONDITION_FALSE)
 
     def _encode_result(self, result: object) -> bytes:

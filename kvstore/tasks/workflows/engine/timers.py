@@ -24,7 +24,7 @@ class TimedRun(Protocol):
     journal: Journal
 
     def begin_operation(self, kind: str, name: str, *, identity: Sequence[object] = (), variant: int = 0) -> Operation:
-        """Return what identifies a call in the journal."""
+        """Begin a call. `identity` makes its journal key, and `variant` tells apart calls of equal identity."""
 
     def note_sleep(self, operation: Operation, wait_ms: int, /) -> None:
         """Note the duration by which later replays recognise a sleep."""
@@ -39,27 +39,35 @@ class TimedRun(Protocol):
         make_fields: Callable[[], dict[str, Any]] = ...,
         **request_options: Any,
     ) -> JournalEntry:
-        """Return the operation's next entry, which is written first if the journal has none."""
+        """Return the operation's next entry, which is written first if the journal has none.
+
+        The options are those of `EntryRequest`. `due_ms` delays the write until that time, a `signal` that arrives
+        earlier is returned instead, and `is_wait` lets a run that ends abandon the call.
+        """
 
 
 def begin_asyncio_timer(run: TimedRun, seconds: float, is_sleep: bool) -> Coroutine[Any, Any, None]:
-    """Return a coroutine that ends when the timer of an `asyncio.sleep` or of a timeout fires."""
-    wait_ms = _wait_ms(seconds)
-    operation = run.begin_operation("timer", "asyncio", identity=[is_sleep], variant=wait_ms or 0)
-    if is_sleep:
-        run.note_sleep(operation, wait_ms or 0)
+    """Return a coroutine that ends when the timer of an `asyncio.sleep` or of a timeout fires.
 
-    async def sleep() -> None:
+    The operation begins at once, and not in the coroutine, because it is identified by the calling task and line.
+    """
+    wait_ms = _wait_ms(seconds)
+    identifying_ms = wait_ms or 0  # a timer that never fires has no duration by which to recognise it
+    operation = run.begin_operation("timer", "asyncio", identity=[is_sleep], variant=identifying_ms)
+    if is_sleep:
+        run.note_sleep(operation, identifying_ms)
+
+    async def wait_for_timer() -> None:
         start = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
         if is_sleep:
             end = await end_of_wait(run, operation, start, reason="timer")
         else:
-            end = await end_of_wait(run, operation, start, reason="timeout", resume_restarts=True)
-        if not operation.is_handling_error:
-            # If the calling task now fails with `TimeoutError`, these entries count as the cause.
+            end = await end_of_wait(run, operation, start, reason="timeout", restarts_on_resume=True)
+        if not operation.is_handling_error:  # a timer in an exception handler has not caused that exception
+            # If a `TimeoutError` now fails the run, resuming the run ignores these entries, and the timer restarts.
             operation.branch.last_timer_entries = [start.number, end.number]
 
-    return sleep()
+    return wait_for_timer()
 
 
 def _wait_ms(seconds: float) -> int | None:
@@ -76,16 +84,16 @@ async def end_of_wait(
     *,
     reason: str,
     signal: str = "",
-    resume_restarts: bool = False,
+    restarts_on_resume: bool = False,
 ) -> JournalEntry:
     """Return a TIMEOUT entry once `start.wait_ms` have passed, or the entry of the signal if that arrives earlier.
 
     reason: the text that the run shows while it is suspended.
-    resume_restarts: the time counts anew when a failed run is resumed.
+    restarts_on_resume: the time counts anew when a failed run is resumed.
     """
     if not start.HasField("wait_ms"):  # the wait has no time limit
         return await run.receive(EntryRequest(operation, signal=signal, reason=reason, is_wait=True))
 
-    start_ms = run.journal.timeout_start_ms(start) if resume_restarts else start.time_ms
+    start_ms = run.journal.timeout_start_ms(start) if restarts_on_resume else start.time_ms
     due_ms = start_ms + start.wait_ms
     return await run.record(operation, Kind.TIMEOUT, signal=signal, due_ms=due_ms, reason=reason, is_wait=True)

@@ -27,7 +27,9 @@ class InlineWorker:
         self._crash_plan = crash_plan
 
     async def run(self, task: pb.Task, events: Sequence[pb.JournalEntry]) -> dict[str, Any]:
-        """Run until the task has finished or is stuck, and return what a crash must not change.
+        """Run until the task has finished or is stuck, and return its "result", "keys" and "steps".
+
+        The caller compares these between runs with and without simulated crashes.
 
         events: the signals and cancellations for the task. Their `time_ms` counts from the start.
         """
@@ -36,6 +38,7 @@ class InlineWorker:
         pending = sorted(events, key=lambda event: event.time_ms)
         cluster.submit([task])
         while cluster.unfinished:
+            # Two things can happen next: a task becomes due, or an event arrives. The time `inf` means never.
             earliest = min(cluster.unfinished.values(), key=lambda record: record.due_ms)
             event_ms = start_ms + pending[0].time_ms if pending else inf
             next_ms = min(earliest.due_ms, event_ms)
@@ -69,8 +72,9 @@ class InlineWorker:
             warn_not_simulated("deadline")
         token = self._crash_plan.token
         outcome = await self._call(task)
-        if token != self._crash_plan.token:
-            return  # the worker has crashed, and the task is still due
+        has_crashed = token != self._crash_plan.token  # each crash changes the fencing token
+        if has_crashed:
+            return  # the task is still due
 
         if isinstance(outcome, Success):
             self._complete(task, outcome)
@@ -79,12 +83,16 @@ class InlineWorker:
         else:
             self._cluster.suspend(task.id, outcome.suspension)
 
-    async def _call(self, task: pb.Task) -> Outcome:
-        function = self._app.functions[task.name]
+    def _new_attempt(self, task: pb.Task) -> Attempt:
         # An attempt uses only the `client` of its app, so this worker can take the app's place.
         attempt = Attempt(task.id, number=1, tell=ignore_progress, token=self._crash_plan.token, app=cast(Any, self))
         attempt.name = task.name
         attempt._task = task
+        return attempt
+
+    async def _call(self, task: pb.Task) -> Outcome:
+        function = self._app.functions[task.name]
+        attempt = self._new_attempt(task)
         call = Call(self._app, function, attempt, task.payload, results=())
 
         context = copy_context()

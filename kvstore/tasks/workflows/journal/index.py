@@ -2,6 +2,9 @@
 
 Entries are numbered from 1, so the number 0 means none. The entries of one *operation*, such as a step, share a key,
 and the first of them is the operation's *record*. A *branch* is an asyncio task of the run.
+
+Equal calls get their keys in the order in which they happen, which may vary. So an entry also has `call`, a hash
+that is the same in every replay, and by which the call finds its key again.
 """
 
 from typing import final
@@ -35,7 +38,7 @@ class JournalIndex:
     def add(self, entry: JournalEntry) -> None:
         kind = entry.kind
         key = entry.key
-        if entry.call:  # only the entries of operations have this hash, and not those from older workers
+        if entry.call:  # 0 if the entry belongs to no operation, or an older worker has written it
             self._add_call(entry)
             self.branch_by_key[key] = entry.branch
         if self.is_new_record(entry):
@@ -73,12 +76,15 @@ class Past:
 
     def __init__(self) -> None:
         self.loaded_until = 0  # the newest entry when this attempt began
-        self.acted_until = -1  # the newest entry to which the function has reacted; -1 if it has left no trace
+        # The newest entry to which the function has reacted. Here 0 means its start, and -1 that it has left no
+        # trace.
+        self.acted_until = -1
         self.suspended_at = 0  # the newest entry that the run had seen when it was last suspended
 
-        # The journal fills these lists at the start of an attempt, and the replay empties them.
-        self.newly_loaded: list[JournalEntry] = []  # the entries that earlier attempts wrote
-        self.records_to_claim: list[JournalEntry] = []  # their records whose calls the replay should make again
+        # The journal fills both lists at the start of an attempt. The replay compares its own progress with the
+        # entries in the first, and is expected to repeat the call of each record in the second.
+        self.newly_loaded: list[JournalEntry] = []
+        self.records_to_claim: list[JournalEntry] = []
 
     def take_records(self) -> list[JournalEntry]:
         """Return `records_to_claim`, and empty both lists."""
@@ -92,6 +98,7 @@ class Past:
         self.suspended_at = max(self.suspended_at, last_seen)
 
     def note_write(self, entry: JournalEntry) -> None:
+        """If an earlier attempt wrote this entry, conclude that it had reacted to the entries before it."""
         if entry.number <= self.loaded_until:
             # The entry itself is excluded, because the worker may have crashed right after writing it.
             self.acted_until = max(self.acted_until, entry.number - 1)

@@ -4,6 +4,9 @@ Entries are numbered from 1. A worker writes those of *operations*, such as step
 share a key. The cluster writes the *events*, such as signals. *Log time* is the cluster's clock, which never goes back.
 
 `continue_as_new` restarts the run's function with a CONTINUED entry, which lists the older entries to delete.
+
+An entry is *delivered* when the waiting operation receives it. A client may *resume* a failed run, which retries
+what has failed, or *rerun* it from a step. Neither deletes entries, but some no longer count.
 """
 
 import asyncio
@@ -65,7 +68,7 @@ class Journal:
         return [entry for entries in self.undelivered.values() for entry in entries if entry.kind == Kind.SIGNAL]
 
     def recorded_end(self, key: str) -> JournalEntry | None:
-        """Return the undelivered entry that ends an operation."""
+        """Return the undelivered entry that ends an operation, unlike a retry or the start of a wait."""
         return next((entry for entry in self.undelivered[key] if entry.kind not in INTERIM), None)
 
     def timeout_start_ms(self, start_entry: JournalEntry) -> int:
@@ -90,7 +93,7 @@ class Journal:
         for entry in entries:
             if entry.kind == Kind.CONTINUED:
                 self.continued = entry
-                obsolete.update(entry.numbers)
+                obsolete.update(entry.numbers)  # in this kind of entry, `numbers` lists the entries to delete
         await self.store.drop([entry for entry in entries if entry.number in obsolete])
 
         if loaded_until is None:
@@ -102,12 +105,12 @@ class Journal:
 
     async def load_more(self, store: Store) -> bool:
         """Go on with this copy in a new attempt. Returns False if the run needs a replay from its start instead."""
-        serial = self.serial
+        previous_serial = self.serial  # `_read` updates it
         last = self.entries[-1]
         self.store = store
         self.clock = _LogClock(store.clock)
         entries = await self._read(after=last.number - 1)  # includes the last known entry, for the check below
-        if self.serial != serial or not _is_plain_continuation(entries, last):
+        if self.serial != previous_serial or not _is_plain_continuation(entries, last):
             return False
 
         self.past.loaded_until = entries[-1].number
@@ -128,21 +131,23 @@ class Journal:
         """Append an entry. Returns False if a condition of the transaction was false.
 
         This is idempotent: if the operation has got another entry in the meantime, the cluster keeps that one instead.
+
+        is_status: the entry's data also becomes the status that clients see for the run.
         """
         previous_number = self._last_number_by_key.get(entry.key, 0)
         checkpoint = Checkpoint(entry=entry, after=previous_number, is_status=is_status)
         checkpoint.received_signals = self.received_signals
         if entry.kind == Kind.CHILD:
-            checkpoint.reads_child_id = True
+            checkpoint.reads_child_id = True  # allows the cluster to change an id that is taken in another queue
 
         response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.last_number + 1:  # no other entry has come between, so nothing needs to be read
             entry.number = response.number
             entry.time_ms = response.time_ms
-            if response.child_id:  # the cluster has qualified the child's id, and this copy must match its entry
+            if response.child_id:  # the child has got another id, and this copy must match the stored entry
                 entry.data = response.child_id.encode()
             self._add(entry)
-        elif response.completed:
+        elif response.completed:  # the cluster has entries that this copy lacks
             await self.refresh(response.number or None)  # 0: the response does not name the entry
         return response.completed
 
@@ -170,7 +175,7 @@ class Journal:
         """Take an entry into this copy, unless it is known. Only an entry that still counts is delivered."""
         if entry.number <= self.last_number:
             return
-        self._append(entry)
+        self._append_and_count(entry)
 
         has_no_operation = entry.key == NOTE
         is_replaced_by_rerun = entry.key in self.rewinds.discarded_keys
@@ -187,7 +192,7 @@ class Journal:
         self.undelivered[slot].append(entry)
         self.on_entry(slot)
 
-    def _append(self, entry: JournalEntry) -> None:
+    def _append_and_count(self, entry: JournalEntry) -> None:
         self.last_number = entry.number
         self.entries.append(entry)
         self.size += entry.ByteSize()

@@ -4,6 +4,9 @@ A replayed call *claims* its *record*, the first journal entry that an earlier a
 are *effects*. Suppose that the journal has `reserve, charge, ship`, and new code calls `reserve, bill, ship`. Then
 `bill` is an *addition*, and `charge` is an *unclaimed effect*. Both lie between the same two records, so verdicts.py
 concludes that `bill` would charge a second time.
+
+An unclaimed effect also *reserves its name*: while `charge(7)` is unclaimed, `charge(8)` counts as a repetition of
+it, wherever the new code makes that call.
 """
 
 from collections import Counter
@@ -11,7 +14,7 @@ from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.lenient.operations import LenientOperation
-from kvstore.tasks.workflows.lenient.records import names_its_branch
+from kvstore.tasks.workflows.lenient.records import has_branch_id
 
 
 @final
@@ -19,20 +22,21 @@ class Additions:
     """The effects without a record that were called while unclaimed records remained."""
 
     def __init__(self) -> None:
-        self.operations: list[LenientOperation] = []
-        # The identities (digests of kind, name and arguments) of the calls that are known to replace no record.
+        self.operations: list[LenientOperation] = []  # the replay appends each addition as it is about to start
+        # The identities (digests of kind, name and arguments) of the calls that a trial replay has shown to replace
+        # no record. The scheduler adds them.
         self.harmless_identities: set[str] = set()
-        self._since_last_record: list[LenientOperation] = []
+        self._since_last_record: list[LenientOperation] = []  # new calls of any kind whose next record is unknown
 
     @property
     def identities(self) -> set[str]:
         """The identities of the additions, except for those that have found a record after all."""
         return {operation.identity for operation in self.operations if not operation.has_record}
 
-    def pass_new_call(self, operation: LenientOperation) -> None:
+    def note_new_call(self, operation: LenientOperation) -> None:
         self._since_last_record.append(operation)
 
-    def pass_record(self, number: int) -> None:
+    def note_record(self, number: int) -> None:
         """Tell the new calls since the previous record that this record follows them."""
         for operation in self._since_last_record:
             operation.next_record_number = number
@@ -41,6 +45,8 @@ class Additions:
 
 @final
 class UnclaimedEffects:
+    """The records of steps and children that no call has claimed, and the names that they reserve."""
+
     def __init__(self) -> None:
         self.records: dict[str, JournalEntry] = {}  # by key, in the journal's order
         self._reserved_names: Counter[str] = Counter()
@@ -60,8 +66,9 @@ class UnclaimedEffects:
 
 
 def reserves_name(record: JournalEntry) -> bool:
-    """Whether a replay that skips the record must not call a step of the same name, with other arguments."""
-    is_from_older_worker = not names_its_branch(record)
+    """Whether a new call with the name of this unclaimed record counts as a repetition of it."""
+    is_from_older_worker = not has_branch_id(record)
     if is_from_older_worker:  # that worker may have left the record unused itself
         return False
-    return not record.is_inserted  # during a deploy, the older code skips the steps that the newer has inserted
+    # An *inserted* record was itself an addition. During a deploy, workers with the older code rightly skip it.
+    return not record.is_inserted

@@ -8,6 +8,9 @@ in its own branch, which fails after a change like this:
 
 So when the replay comes to an unclaimed record, a waiting call with the same *identity* (kind, name and arguments)
 *adopts* it. Timers need more care, because all sleeps of asyncio share one identity, and so do all its timeouts.
+
+An *unnamed sleep* has no `name` argument, and is recognised by its duration. The replay's `cursor` is the number of
+the newest delivered entry, and its `last_record` is that of the first entry of the newest replayed call.
 """
 
 from collections import defaultdict
@@ -21,7 +24,7 @@ from kvstore.tasks.workflows.engine.replay import identity_of
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranches
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
-from kvstore.tasks.workflows.lenient.records import names_its_branch
+from kvstore.tasks.workflows.lenient.records import has_branch_id
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
@@ -43,7 +46,7 @@ class Adoption:
     def add(self, request: EntryRequest) -> None:
         operation = operation_of(request)
         if not operation.has_entry and self._replay.unclaimed:
-            self._requests[operation.identity][request] = None
+            self._requests[operation.identity][request] = None  # the dictionary serves as an ordered set
 
     def remove(self, request: EntryRequest) -> None:
         discard(self._requests, operation_of(request).identity, request)
@@ -70,14 +73,15 @@ class Adoption:
     def has_match_ahead(self, operation: LenientOperation) -> bool:
         """Whether the replay has yet to come to a record that the operation might adopt."""
         for key, record in self._replay.unclaimed.items():
-            has_same_identity = key.startswith(operation.identity)
+            has_same_identity = key.startswith(operation.identity)  # a key has the form IDENTITY.SUFFIX
             if not has_same_identity or record.number <= self._replay.position.cursor:
                 continue
             if _is_for_later_sleep(record, operation):
                 continue
             if operation.kind != "timer":
                 return True
-            if operation.wait_ms == record.wait_ms or operation.has_line_of(record):
+            # A timer on the same line may adopt the record once that is next, even with another duration.
+            if operation.wait_ms == record.wait_ms or operation.matches_timer_record(record):
                 return True
         return False
 
@@ -115,7 +119,7 @@ class Adoption:
             operation = operation_of(request)
             if _is_exact_match(record, operation):
                 exact.append(request)
-            elif is_next and operation.has_line_of(record):
+            elif is_next and operation.matches_timer_record(record):
                 weak.append(request)
         return self._best_of(exact, weak, record.branch)
 
@@ -144,9 +148,9 @@ def _is_exact_match(record: JournalEntry, operation: LenientOperation) -> bool:
 def _is_for_later_sleep(record: JournalEntry, operation: LenientOperation) -> bool:
     """Whether a record with the operation's identity belongs to a later sleep of the same branch, as in a loop.
 
-    Within its own branch, the sleep would have found the record at once if it were its own.
+    A sleep claims its record directly if both are in one branch. So a record left over there is another sleep's.
     """
-    if not operation.is_unnamed_sleep or not names_its_branch(record):
+    if not operation.is_unnamed_sleep or not has_branch_id(record):
         return False
     return record.branch == operation.branch.id
 

@@ -1,7 +1,16 @@
 """The branches (asyncio tasks) of a *lenient* run, whose code may change while the run is in progress.
 
 Such a run is cancelled by raising `Cancelled` in each branch. So a branch tracks whether it has seen that exception.
-It also tracks its `Site`, a line of the user's code with the calls that led there, which tells cleanup from other work.
+`Cancelled` is an ordinary `Exception`, unlike the `CancelledError` with which asyncio interrupts a single task.
+
+The modules in cancellation/ set the flags, in this order:
+
+    phases.py         `is_cancelled`, when the waiting calls get the exception
+    unwinding.py      `is_passing_cancel`, while child branches end with it
+    repetitions.py    `has_resumed_work`, if a branch swallows it and goes on
+
+A `Site` is a line of the user's code, with the calls that led there. It shows whether a call is cleanup, as in a
+`finally` block.
 """
 
 import asyncio
@@ -19,13 +28,15 @@ from kvstore.tasks.workflows.loop.coroutine_proxy import calling_frames
 class LenientBranch(Branch):
     branches: "LenientBranches"
     depth = 0  # the number of its ancestors
-    site = Site()  # where it was started
+    site = Site()  # where it was started; in a synchronous workflow, where its thread made the latest call
     reached_entry = 0  # how far it has come: the number of the journal entry at which its latest call began
     has_seen_cancel = False  # `Cancelled` has been raised in this branch
     has_resumed_work = False  # the branch has caught `Cancelled` and tried to continue its normal work
+    # Such a parent may be a retry loop that starts a branch for each round, so it shares `has_resumed_work`.
     parent_if_started_after_cancel: "LenientBranch | None" = None
 
     def _inherit(self, parent: Branch) -> None:
+        """Start with the parent's state. The constructor of `Branch` calls this."""
         assert isinstance(parent, LenientBranch)
         self.depth = parent.depth + 1
         self.site = parent.calling_site()

@@ -10,6 +10,10 @@ their number. But a call that new code has added to the run's past is *backdated
 
 A call that new code has moved to another asyncio task does not find its old entries by itself. It *adopts* them when
 they are next in the order. *Events* are the entries that the cluster writes: signals, and the ends of children.
+
+The scheduler *blocks* the events from some number on, so that none overtakes a pending cancellation, or is consumed
+after the function has ended. In a *race*, as between a step and its timeout, the first call to end cancels the
+other.
 """
 
 from math import inf
@@ -70,7 +74,7 @@ class LenientDeliveries(Deliveries):
             match = self.adoption.first_match(up_to=rank)
             if match is None:
                 return rank
-            self.adopt(match.request, match.record.key)
+            self.adopt(match.request, match.record.key)  # its entries may now come first, so select again
 
     def adopt(self, request: EntryRequest, key: str) -> None:
         """Give a waiting call the entries that the journal has under this key."""
@@ -81,26 +85,30 @@ class LenientDeliveries(Deliveries):
         self.add(request)
 
     def release_blocked_events(self) -> None:
-        """Make the events deliverable again that `events_blocked_from` has held back."""
+        """Offer the blocked events again, once the cancellation that they had to follow is delivered."""
         for slot in list(self._journal.undelivered):
             self.offer(slot)
 
     def deliver_event_early(self, events_blocked_from: float) -> bool:
-        """Deliver the oldest event for which a backdated call waits, whatever its rank. Returns whether it did."""
+        """Deliver the oldest event for which a backdated call waits, whatever its rank. Returns whether it did.
+
+        This is for a replay that pauses at an added wait. The signal for that wait is newer than the entries that
+        are held up, so its turn would never come.
+        """
         events: dict[EntryRequest, JournalEntry] = {}
         for request in self.requests:
-            event = self._next_event(request)
+            event = self._event_for_backdated_call(request)
             if event is not None and event.number < events_blocked_from:
                 events[request] = event
         if not events:
             return False
 
         receiver = min(events, key=lambda request: events[request].number)
-        self._replay.position.expect_early(events[receiver])
+        self._replay.position.expect_early(events[receiver])  # so the replay does not skip the older entries
         self._deliver_from(_event_slot(receiver), receiver)
         return True
 
-    def _next_event(self, request: EntryRequest) -> JournalEntry | None:
+    def _event_for_backdated_call(self, request: EntryRequest) -> JournalEntry | None:
         """Return the event that has arrived for the request, if its call is backdated."""
         entries = self._journal.undelivered.get(_event_slot(request))
         if not entries or not self._replay.position.is_backdated_here(operation_of(request)):

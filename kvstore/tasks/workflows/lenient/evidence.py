@@ -5,8 +5,9 @@ Neither has an entry in the journal. So each entry has a *stamp*, which lists th
     1  STEP reserve
     2  STEP charge     settled_until=2, in_progress=[mail]
 
-This stamp says: "Of my calls before the delivery of entry 2, only `mail` has no entry yet." If a replay calls `charge`,
-`mail` and `audit` after entry 1, then `mail` was interrupted, and `audit` is new.
+The function receives the entries one by one, which is their *delivery*. `settled_until=2` says that the stamp covers
+all calls made before entry 2 was delivered, and `in_progress` lists those without an entry. So if a replay calls
+`charge`, `mail` and `audit` after entry 1, then `mail` was interrupted, and `audit` is new.
 
 A suspension is evidence too, because a run is suspended only when none of its steps is in progress.
 
@@ -36,7 +37,7 @@ class Evidence:
         self._last_unstamped_number = 0  # version 0.3 and strict workflows write entries without a `Stamp`
         self._newest_stamp: Stamp | None = None  # that of the newest loaded entry, if it has one
 
-    def read(self) -> None:
+    def read_new_stamps(self) -> None:
         """Read the stamps of the entries that the journal has newly loaded."""
         entries = [entry for entry in self._journal.past.newly_loaded if _belongs_to_call(entry)]
         for entry in entries:
@@ -52,29 +53,36 @@ class Evidence:
         """Whether earlier attempts have certainly passed the current position without this unrecorded call."""
         cursor = self._position.cursor
         if cursor < self._last_unstamped_number:
-            return False  # the evidence has a gap ahead
+            return False  # a later entry has no stamp, so the call may have been in progress then
         if operation.called_after != cursor:
             return False  # the replay has moved on since the call
         if self._unrecorded.was_in_progress(operation):
             return False  # a crash has interrupted it
+        # The furthest stamp is the one with the highest `settled_until`, which need not be the newest.
         stamp_would_list_it = cursor < self._unrecorded.furthest_stamp.settled_until
         return stamp_would_list_it or self._was_suspended_without(operation)
 
     def _was_suspended_without(self, operation: LenientOperation) -> bool:
-        """Whether the run's last suspension would have waited for the operation, had it been called."""
+        """Whether the run's last suspension proves that the old code did not make this call.
+
+        If the run was suspended after entry 5, that depends on the entry after which the call is made:
+
+            6    No: the old code has not come this far.
+            4    Only for a step, which always leaves an entry. Entry 5 may have cancelled another call without one.
+            5    For a step or `patched`, if the run was waiting. A stopping worker also suspends runs that are not.
+        """
         suspended_at = self._journal.past.suspended_at
         if operation.called_after > suspended_at or not self._is_suspension_evidence(suspended_at):
             return False
         if operation.called_after < suspended_at:
-            return operation.kind == "step"  # a later entry may have cancelled any other call without a trace
-        # No entry came between the call and the suspension, so a call of `patched` would have been recorded too.
+            return operation.kind == "step"
         return operation.kind in ("step", "patch") and self._deliveries.was_waiting_at(suspended_at)
 
     def _is_suspension_evidence(self, suspended_at: int) -> bool:
         if self._newest_stamp is None:
             return False  # an older or a strict worker has suspended the run, by other rules
         if self._newest_stamp.backdated_to:
-            return False  # the run may have been waiting at a call that was inserted into its past
+            return False  # the newest entry is of a call added to the past, so the run may have waited back there
         if any(number <= suspended_at for number in self._journal.index.cancel_requests):
             return False  # a cancellation keeps steps from starting
         return not self._was_resumed_since(suspended_at)

@@ -8,6 +8,9 @@ A replayed call *claims* its *record*, the first journal entry that an earlier a
 
 While the replay stands at the wait, it cannot see whether `charge` follows or was deleted. A *probe* finds out: it is
 a second replay without any effect, in which added calls end at once. It gives up if the code uses their results.
+
+Positions are entry numbers, and `inf` lies beyond all entries. The replay's `cursor` is the newest entry that its
+function has received.
 """
 
 from math import inf
@@ -20,8 +23,8 @@ from kvstore.tasks.workflows.lenient.operations import LenientOperation, operati
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
-class Probe(NamedTuple):
-    """The result of a probe. `Probe()` has claimed every record."""
+class ProbeResult(NamedTuple):
+    """The records that a probe has left unclaimed. The defaults say that the code still makes every recorded call."""
 
     unclaimed_keys: frozenset[str] = frozenset()
     certain_until: float = inf  # if the probe gave up: the number of the last entry that it had delivered
@@ -44,7 +47,7 @@ class Forecast:
         self._journal = journal
         self._replay = replay
         self._deliveries = deliveries
-        self.probe: Probe | None = None  # the run sets this before its replay would skip a record
+        self.probe: ProbeResult | None = None  # the run sets this before its replay would skip a record
 
     def is_known_to_be_called(self, record: JournalEntry) -> bool:
         return self.probe is not None and self.probe.has_claimed(record)
@@ -52,7 +55,7 @@ class Forecast:
     def is_known_to_be_deleted(self, record: JournalEntry) -> bool:
         return self.probe is not None and self.probe.is_call_deleted(record)
 
-    def is_outdated(self, probe: Probe) -> bool:
+    def is_outdated(self, probe: ProbeResult) -> bool:
         """Whether a new probe could tell more than this one."""
         if self._journal.store.is_dry:  # a replay without effects gets no new results
             return False
@@ -61,7 +64,7 @@ class Forecast:
         if self._replay.position.cursor < probe.certain_until:  # the probe is still ahead of the replay
             return False
 
-        # An added step runs whatever the forecast is, so only an added wait is worth another probe.
+        # An added step runs whatever the forecast is, so only a wait without a record is worth another probe.
         unmatched_requests = self._deliveries.adoption.candidates()
         return any(operation_of(request).is_sleep_or_wait for request in unmatched_requests)
 
@@ -69,6 +72,7 @@ class Forecast:
         """Return the record of a completed call that an added wait keeps the replay from reaching, like `charge`."""
         first_after_wait = self._first_number_after_added_wait()
         for record in self._replay.unclaimed.values():
+            # If the probe has claimed a record and this replay has not, a wait that the probe skips lies before it.
             is_after_wait = record.number >= first_after_wait or self.is_known_to_be_called(record)
             if is_after_wait and self._journal.recorded_end(record.key) is not None:
                 return record
@@ -79,11 +83,14 @@ class Forecast:
         first_number = inf
         for operation in map(operation_of, self._deliveries.requests):
             if operation.is_sleep_or_wait:
-                first_number = min(first_number, self._number_after(operation))
+                first_number = min(first_number, self._first_number_after(operation))
         return first_number
 
-    def _number_after(self, wait: LenientOperation) -> float:
-        """Return the number of the entry before which new code has added the wait, or infinity if none is known."""
+    def _first_number_after(self, wait: LenientOperation) -> float:
+        """Return the number of the first entry that follows an added wait: 1 in the module's example.
+
+        For a wait that is not known to be added, return infinity.
+        """
         number = wait.backdated_to or inf  # it is set if the replay has already placed the wait in the run's past
         if self.probe is None:
             return number

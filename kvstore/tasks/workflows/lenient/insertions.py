@@ -7,9 +7,11 @@ Suppose that `charge` has won a race against a timeout, and that new code calls 
     3  TIMEOUT    the timeout fires, during a later call
     4  STEP       audit, which this attempt writes
 
-If the replay went on while `audit` runs, it would deliver entry 3 before entry 2, and the timeout would win. So `audit`
-is *backdated* to 2: its entries count as if they came just before entry 2, in this replay and in all later ones. Until
-it has ended, the replay *pauses*: no later entry is delivered, and nothing else starts.
+While `audit` runs, `charge` has not been called, so nothing waits for entry 2. If the replay went on, it would deliver
+entry 3, and the timeout would win.
+
+So `audit` is *backdated* to 2: its entries count as if they came just before entry 2, in this replay and in all later
+ones. Until it has ended, the replay *pauses*: no later entry is delivered, and nothing else starts.
 
 A replayed call (an *operation*) *claims* its *record*, the first entry that an earlier attempt wrote for it. Entry 2 is
 a *missed record*: the next delivery would skip it, although the function may still claim it. The *cursor* is the number
@@ -25,13 +27,17 @@ from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.forecast import Forecast
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
-from kvstore.tasks.workflows.lenient.records import backdating_of, names_its_branch
+from kvstore.tasks.workflows.lenient.records import backdating_of, has_branch_id
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
 @final
 class Insertions:
-    """The scheduler calls `pause_before` with each delivery's *rank*: the entry's number, or less if backdated."""
+    """Before each delivery: finds a missed record, backdates the calls that precede it, and decides on a pause.
+
+    A delivery's *rank* is its entry's number, or 1.5 for an entry that is backdated to 2. A *request* stands for an
+    operation that is waiting for an entry.
+    """
 
     def __init__(
         self, journal: Journal, replay: LenientReplay, deliveries: LenientDeliveries, forecast: Forecast
@@ -40,7 +46,7 @@ class Insertions:
         self._replay = replay
         self._position = replay.position
         self._deliveries = deliveries
-        self._unmatched = deliveries.adoption  # the open calls that have found no record
+        self._calls_without_record = deliveries.adoption
         self._forecast = forecast  # knows which recorded calls the new code still makes
         self._is_paused = False
 
@@ -48,24 +54,25 @@ class Insertions:
         return not self._is_paused or self._position.is_backdated_here(operation_of(request))
 
     def pause_before(self, rank: float, *, has_function_ended: bool) -> bool:
-        """Backdate the calls that keep the function from a missed record. Returns whether the delivery must wait."""
-        if not self._position.is_ahead(rank):
+        """Backdate the new calls that precede a missed record. Returns whether the delivery must wait for them."""
+        if not self._position.is_beyond_cursor(rank):
             return False
         # Once the function has ended, its remaining tasks get no signals, so a pause for their waits would never end.
         missed = None if has_function_ended else self._find_missed_record(rank)
-        self._update_pause(missed)
+        self._backdate_and_update_pause(missed)
         return self._is_paused
 
     def would_skip_record(self, rank: float) -> bool:
-        """Whether the delivery would skip an unclaimed record, to which an inserted call may lead."""
-        may_have_insertion = self._unmatched.has_requests or self._position.is_any_backdated_here
-        if not may_have_insertion or not self._position.is_ahead(rank):
+        """Whether the delivery would skip a record that the function may claim once a new call has ended."""
+        may_have_insertion = self._calls_without_record.has_requests or self._position.is_any_backdated_here
+        if not may_have_insertion or not self._position.is_beyond_cursor(rank):
             return False
         return self._replay.next_unclaimed(self._position.cursor) < self._search_limit(rank)
 
     def _search_limit(self, rank: float) -> float:
-        """Records count only up to the delivery, or up to a cancellation that the replay has not come to."""
-        return min(rank, self._unmatched.limit)
+        """Return where the search for a missed record ends: at the delivery, or at an earlier cancellation."""
+        cancellation_number = self._calls_without_record.limit  # infinity if no cancellation lies ahead
+        return min(rank, cancellation_number)
 
     def _find_missed_record(self, rank: float) -> JournalEntry | None:
         if not self.would_skip_record(rank):
@@ -80,7 +87,7 @@ class Insertions:
                 return record
         return None
 
-    def _update_pause(self, missed: JournalEntry | None) -> None:
+    def _backdate_and_update_pause(self, missed: JournalEntry | None) -> None:
         if missed is None and not self._position.is_any_backdated_here:
             self._is_paused = False
             return
@@ -98,8 +105,8 @@ class Insertions:
         return [operation for operation in open_calls if self._position.is_backdated_here(operation)]
 
     def _backdate_calls_before(self, missed: JournalEntry) -> None:
-        is_step_backdated = any(operation.has_effect for operation in self._backdated_here())
-        if is_step_backdated:
+        is_step_or_child_backdated = any(operation.has_effect for operation in self._backdated_here())
+        if is_step_or_child_backdated:
             return  # the function may come to the record when that step has ended
 
         inserted = [operation for operation in self._inserted_calls() if self._may_pause_for(operation, missed)]
@@ -108,10 +115,10 @@ class Insertions:
 
     def _inserted_calls(self) -> Iterator[LenientOperation]:
         """Yield the open calls that the old code has not made."""
-        for operation in map(operation_of, self._unmatched.candidates()):
+        for operation in map(operation_of, self._calls_without_record.candidates()):
             if self._replay.unrecorded.was_in_progress(operation):
                 continue  # the old code began this call, but its worker crashed
-            if self._unmatched.has_match_ahead(operation):
+            if self._calls_without_record.has_match_ahead(operation):
                 continue  # the old code made this call in another branch
             yield operation
 
@@ -121,12 +128,13 @@ class Insertions:
             if not operation.is_timeout or operation.has_entry:
                 continue
             was_started_here = operation.called_after == self._position.cursor
-            if was_started_here and not self._unmatched.has_match_ahead(operation):
+            if was_started_here and not self._calls_without_record.has_match_ahead(operation):
                 self._position.backdate(operation)
 
     # Which calls are worth a pause
 
     def _may_pause_for(self, operation: LenientOperation, missed: JournalEntry | None) -> bool:
+        """Whether the replay can afford to wait for the operation. `missed` is None if no record would be skipped."""
         if operation.is_timeout:
             return False  # a timeout does not hold up its branch
         if not operation.is_sleep_or_wait:
@@ -155,6 +163,6 @@ def _likely_predecessors(record: JournalEntry, operations: list[LenientOperation
 
 def _is_in_order(record: JournalEntry) -> bool:
     """Whether the record's position in the journal shows when its operation was called."""
-    if not names_its_branch(record):  # an older worker has written it
+    if not has_branch_id(record):  # an older worker has written it
         return False
     return not record.is_inserted and not backdating_of(record)

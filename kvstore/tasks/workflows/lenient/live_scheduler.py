@@ -16,7 +16,7 @@ from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.journal.entries import EFFECTS
 from kvstore.tasks.workflows.lenient.dry.evaluation import evaluate_code
 from kvstore.tasks.workflows.lenient.dry.scheduler import DryScheduler, dry_copy, probe
-from kvstore.tasks.workflows.lenient.forecast import Probe
+from kvstore.tasks.workflows.lenient.forecast import ProbeResult
 from kvstore.tasks.workflows.lenient.scheduler import LenientScheduler
 from kvstore.tasks.workflows.lenient.verdicts import find_divergence
 
@@ -30,23 +30,25 @@ class LiveScheduler(LenientScheduler):
     async def advance(self) -> Suspension | None:
         """Run the function until it finishes or can be suspended. Then check the records that it has not claimed."""
         suspension = await super().advance()
-        if self.replay.unclaimed and self._will_claim_no_more:
+        if self.replay.unclaimed and self._is_done_claiming:
             failure = find_divergence(self.replay, is_complete=True)
             if failure is not None:
                 raise RunStopped(failure)
             self._log_unused_records(is_finished=suspension is None)
 
         if suspension is None:
+            # The function has ended. Its timeline names the steps that a cancellation has kept from running.
             self.run.closing_note = self.run.cancellation.report_skipped(self.run.admission.refused)
         elif self._is_leaving_steps_to_next_worker:
-            suspension.seen = self.run.stamper.last_seen_before_unstarted_steps()
+            # Report less progress, so that the next worker does not take the unstarted steps for new code.
+            suspension.seen = self.run.stamper.handover_position()
         return suspension
 
     async def deliver_all(self) -> None:
         """Deliver all entries. If the replay diverges, raise `RunStopped` before any step or write starts."""
-        while True:
+        while True:  # entries may arrive during a dry run, so deliver again after each verdict
             await super().deliver_all()
-            if not self._needs_check():
+            if not self._needs_verdict():
                 return
             self.replay.is_verdict_due = False
             # First assume the worst case, in which no further record is claimed. A dry run is needed only if the replay
@@ -57,9 +59,9 @@ class LiveScheduler(LenientScheduler):
                 if failure is not None:
                     raise RunStopped(failure)
 
-    def _needs_check(self) -> bool:
-        """Whether an unchecked replay is about to have an effect."""
-        if not self.replay.is_verdict_due:  # nothing has changed since the last check
+    def _needs_verdict(self) -> bool:
+        """Whether the replay is about to have an effect, and needs a *verdict* first: does it diverge?"""
+        if not self.replay.is_verdict_due:  # nothing has changed since the last verdict
             return False
         if self.actions.steps.ready or self.actions.writes.ready:
             return True
@@ -73,13 +75,14 @@ class LiveScheduler(LenientScheduler):
         if not added.issubset(finding.added):  # the dry run has not made the same calls, so it proves nothing
             return at_worst
         if finding.is_complete:
-            self.replay.additions.harmless_identities |= finding.added
+            self.replay.additions.harmless_identities |= finding.added  # these calls need no further dry run
         return finding.failure
 
     async def _start_dry_run(self) -> DryScheduler:
         return DryScheduler(await dry_copy(self.run))
 
-    async def _probe(self) -> Probe:
+    async def _probe(self) -> ProbeResult:
+        """Find out, in a dry run that skips added waits, which records the code still claims."""
         return await probe(self.run)
 
     def _log_unused_records(self, *, is_finished: bool) -> None:
@@ -94,6 +97,7 @@ class LiveScheduler(LenientScheduler):
         if not unused:
             return
 
+        # A step is new if this attempt has run it, or if an earlier one has inserted it before recorded steps.
         recent = [entry for entry in journal.entries if entry.is_inserted or entry.number > journal.past.loaded_until]
         added = {describe(entry) for entry in recent if entry.kind in EFFECTS} - unused
         fields = {

@@ -8,7 +8,7 @@ is *inserted*, with `previous_record_number` 1 and `next_record_number` 2.
 The kinds of operations that wait are:
 
     "sleep"     `workflows.sleep`
-    "timer"     a timer of asyncio: `asyncio.sleep`, or a timeout
+    "timer"     a timer of asyncio: `asyncio.sleep` if it has a `line_digest`, or else a timeout
     "wait"      `wait_for`, which waits for a signal
     "result"    `Child.result`
 """
@@ -37,10 +37,13 @@ class LenientOperation(Operation):
     has_entry: bool = False  # it has a record, or has received an entry in this attempt
 
     # For a call that new code has added
-    is_inserted: bool = False  # it runs before operations that were recorded earlier
-    backdated_to: int = 0  # its entries are delivered just before the entry with this number
-    # The numbers of the records that the replay reached just before and just after this call. The call may have
-    # replaced a record between the two.
+    is_inserted: bool = False  # the code calls it before operations that were recorded earlier
+    # The function normally receives entries in the journal's order. If this is 2, it receives those of this call
+    # just before entry 2, although they are newer. An inserted call gets this only where the order is known to
+    # matter.
+    backdated_to: int = 0
+    # The records that the replay reached just before and just after this call. If they are 1 and 3, and no call uses
+    # record 2, then this call has replaced that one.
     previous_record_number: int = 0
     next_record_number: float = inf
 
@@ -50,7 +53,7 @@ class LenientOperation(Operation):
     @property
     def short_hash(self) -> int:
         """The hash that identifies this call, shortened for storage in other calls' entries."""
-        return self.call_hash % 2**49  # seven bytes in an entry
+        return self.call_hash % 2**49  # 49 bits take seven bytes as a varint
 
     @property
     def is_cleanup(self) -> bool:
@@ -76,8 +79,8 @@ class LenientOperation(Operation):
         """Whether it blocks its branch until a time, a signal or the end of a child."""
         return self.kind in ("sleep", "timer", "wait", "result") and not self.is_timeout
 
-    def has_line_of(self, record: JournalEntry) -> bool:
-        """Whether the record of a timer comes from the same line of code. Timeouts have no line."""
+    def matches_timer_record(self, record: JournalEntry) -> bool:
+        """Whether this timer and a timer's record are both timeouts, or are sleeps from the same line of code."""
         if not self.is_asyncio_sleep:
             return not is_from_asyncio_sleep(record)  # a timeout matches any timeout
         stamp = Stamp.of(record)

@@ -10,6 +10,9 @@ A call's *record* is its first entry. `cursor` follows the delivered entries, an
 
 Here new code has added `audit` to the run's past. Its entry is at the end of the journal, but is *backdated*: it is
 delivered just before entry 2, and does not move the position.
+
+Entries are delivered by *rank*. That is their number, or 1.5 for an entry that is backdated to 2. Steps and children
+are *effects*.
 """
 
 from typing import final
@@ -22,39 +25,44 @@ from kvstore.tasks.workflows.lenient.records import backdating_of
 @final
 class Position:
     def __init__(self, start: int) -> None:
-        self.cursor = start
-        self.last_record = 0
-        self.blocked_at = -1  # the cursor when all of the run's tasks were last blocked; -1 before the first time
-        self._last_backdated_to = 0
-        self._last_backdated_step = 0  # the entry of the last backdated step or child that followed all recorded ones
-        self._early_event: JournalEntry | None = None
+        self.cursor = start  # the newest entry that was delivered in its turn; new calls are backdated to here
+        self.last_record = 0  # the records above this number still lie ahead of the replay
+        # The cursor when all of the run's tasks were last blocked, and so had made all their calls; at first -1.
+        self.blocked_at = -1
+        self._last_backdated_to = 0  # 2 in the example, from `audit` on
+        self._last_backdated_effect = 0  # see `last_call`
+        self._early_event: JournalEntry | None = None  # see `expect_early`
 
     @property
     def last_call(self) -> int:
-        """Like `last_record`, but a backdated step counts too if no recorded step was left to follow it."""
-        return max(self.last_record, self._last_backdated_step)
+        """The entry after which to look for a record that the next new call might replace.
 
-    def pass_entry(self, operation: LenientOperation, entry: JournalEntry) -> None:
-        """Move the cursor past a delivered entry. If that comes ahead of its turn, backdate its operation instead."""
-        is_ahead_of_turn = backdating_of(entry) or entry is self._early_event
-        if not is_ahead_of_turn:
+        This is `last_record`, unless a backdated effect had no recorded effect after it. In the example only a sleep
+        follows `audit`, so this is 4 from then on.
+        """
+        return max(self.last_record, self._last_backdated_effect)
+
+    def move_past_entry(self, operation: LenientOperation, entry: JournalEntry) -> None:
+        """Move the cursor past a delivered entry. If the entry is backdated, mark its operation as such instead."""
+        is_backdated = backdating_of(entry) or entry is self._early_event
+        if not is_backdated:
             self.cursor = max(self.cursor, entry.number)
             return
 
         self.backdate(operation)
-        precedes_recorded_steps = entry.is_inserted
-        if operation.has_effect and not precedes_recorded_steps:
-            self._last_backdated_step = entry.number
+        precedes_recorded_effects = entry.is_inserted
+        if operation.has_effect and not precedes_recorded_effects:
+            self._last_backdated_effect = entry.number
 
-    def pass_call(self, operation: LenientOperation, entry: JournalEntry) -> None:
+    def move_past_call(self, operation: LenientOperation, entry: JournalEntry) -> None:
         """Move `last_record` past a call that has received an entry. Of new calls, only steps and children count."""
         if operation.has_record:
             self.last_record = max(self.last_record, operation.record_number)
         elif operation.has_effect:
             self.last_record = max(self.last_record, entry.number)
 
-    def is_ahead(self, rank: float) -> bool:
-        """Whether a delivery lies beyond this point. `audit` has the rank 1.5, and is not ahead of the cursor 1."""
+    def is_beyond_cursor(self, rank: float) -> bool:
+        """Whether a delivery belongs to a later position. With the cursor at 1, the rank 2 does, and 1.5 does not."""
         return rank >= self.cursor + 1
 
     def expect_early(self, event: JournalEntry) -> None:

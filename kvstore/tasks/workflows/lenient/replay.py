@@ -10,6 +10,14 @@ A run goes on by replaying its function from the top. Each call of a step, child
 
 `audit` might be `ship` under a new name, so a *verdict* (verdicts.py) must allow it before it runs. Its entry may be
 *backdated*, which means that it is delivered before entry 2 although it is newer.
+
+Until the verdict, such an effect is a suspect *addition*. Positions are entry numbers. When `audit` is called:
+
+    position.cursor         1    the newest entry delivered in its turn; the operation keeps it as `called_after`
+    position.last_record    1    the record of the newest replayed call; higher records lie *ahead*
+    position.last_call      1    the same, or a backdated effect's entry; kept as `previous_record_number`
+    branch.reached_entry    1    like `last_record`, but for one *branch*, an asyncio task of the run
+    past.loaded_until       2    the last entry of earlier attempts
 """
 
 from collections.abc import Callable
@@ -71,7 +79,7 @@ class LenientReplay(Replay[LenientOperation]):
     def has_record_ahead_of(self, branch: LenientBranch, before: float = inf) -> bool:
         """Whether an unclaimed record lies between the last call of this asyncio task and the entry `before`."""
         for record in reversed(self.unclaimed.values()):
-            if record.number < before:
+            if record.number < before:  # the last record before that entry decides
                 return record.number > branch.reached_entry
         return False
 
@@ -89,7 +97,8 @@ class LenientReplay(Replay[LenientOperation]):
         super().begin(operation)
         operation.previous_record_number = self.position.last_call
         operation.called_after = self.position.cursor
-        # A timer that is cancelled at once never waits for an entry. So it counts as cancelled until it begins to wait.
+        # A timer that is cancelled at once is never heard of again. So each timer counts as cancelled until it begins
+        # to wait, at which point deliveries.py calls `races.note_waiting`.
         if operation.kind == "timer":
             self.races.note_cancelled(operation)
 
@@ -99,6 +108,7 @@ class LenientReplay(Replay[LenientOperation]):
     def claim(self, operation: LenientOperation, key: str) -> None:
         """Give the operation a key of the form IDENTITY.SUFFIX, and the record under that key if there is one."""
         self._move_branch_to_record(operation, key)
+        # Unlike `has_record`, this also counts an entry that the current attempt has written.
         operation.has_entry = key in self._journal.index.first_number_by_key
         self.unrecorded.note_call(operation)
         super().claim(operation, key)
@@ -117,20 +127,25 @@ class LenientReplay(Replay[LenientOperation]):
 
         That call may have begun under the old key before a crash, and must keep its idempotency key.
         """
-        self._used_keys.discard(operation.key)
-        identity, _, suffix = operation.key.rpartition(".")
-        self._last_suffixes[identity] = min(self._last_suffixes[identity], int(suffix) - 1)
+        self._release_key(operation.key)
         self.claim(operation, key)
+
+    def _release_key(self, key: str) -> None:
+        """Make `allocate_key`, which counts the suffixes upwards, come to this key again."""
+        self._used_keys.discard(key)
+        identity, _, suffix = key.rpartition(".")
+        self._last_suffixes[identity] = min(self._last_suffixes[identity], int(suffix) - 1)
 
     def note_effect_start(self, operation: LenientOperation) -> None:
         """Note that a step or a child is about to start. If it may replace a record, a new verdict is due."""
         if operation.has_record or operation.identity in self.additions.harmless_identities:
-            return
+            return  # it is not new, or an earlier verdict has allowed it
         if self._may_replace_record(operation):
             self.additions.operations.append(operation)
             self.is_verdict_due = True
 
     def _may_replace_record(self, operation: LenientOperation) -> bool:
+        """Whether the new effect may be a recorded one: one that lies ahead, or a skipped one of the same name."""
         if self.has_effects_ahead or self.unclaimed_effects.is_name_reserved(operation.name):
             return True
         # A call in an exception handler is suspect if a record of any kind lies ahead, because the replay may have
@@ -138,7 +153,7 @@ class LenientReplay(Replay[LenientOperation]):
         return operation.is_handling_error and _last_number(self.unclaimed) > operation.previous_record_number
 
     def note_blocked(self) -> None:
-        """Note that all of the run's tasks are blocked, and check whether they have cancelled a past race's winner."""
+        """Note that all branches are blocked, and check whether they have cancelled a call that had once ended."""
         self.position.blocked_at = self.position.cursor
         if self.races.check(self.position.cursor):
             self.is_verdict_due = True
@@ -146,16 +161,16 @@ class LenientReplay(Replay[LenientOperation]):
     # Deliveries
 
     def note_delivery(self, operation: LenientOperation, entry: JournalEntry, /) -> None:
-        """Note that the operation receives an entry."""
+        """Note that the operation receives an entry, and move the positions past it unless it is inserted."""
         operation.has_entry = True
-        self.position.pass_entry(operation, entry)
+        self.position.move_past_entry(operation, entry)
         self.unrecorded.note_delivery(operation, entry)
 
         # An inserted call has a newer entry than the records that follow it, so it must not move the replay past them.
         if entry.is_inserted or self._is_backdated_before_records(operation):
             operation.is_inserted = True
         if not operation.is_inserted:
-            self._advance(operation, entry)
+            self._move_past_call(operation, entry)
         self._locate_additions(operation)
 
         is_interruption = entry.kind == Kind.RETRY and entry.state == CANCELLED
@@ -170,10 +185,10 @@ class LenientReplay(Replay[LenientOperation]):
     def _is_backdated_before_records(self, operation: LenientOperation) -> bool:
         return self.position.is_backdated_here(operation) and not self.is_past_all_records
 
-    def _advance(self, operation: LenientOperation, entry: JournalEntry) -> None:
+    def _move_past_call(self, operation: LenientOperation, entry: JournalEntry) -> None:
         """Move the replay, and the asyncio task that called the operation, past that call."""
         super().note_delivery(operation, entry)
-        self.position.pass_call(operation, entry)
+        self.position.move_past_call(operation, entry)
         is_from_this_attempt = entry.number > self._journal.past.loaded_until
         if operation.has_effect and is_from_this_attempt:
             operation.branch.reached_entry = max(operation.branch.reached_entry, entry.number)
@@ -181,9 +196,9 @@ class LenientReplay(Replay[LenientOperation]):
     def _locate_additions(self, operation: LenientOperation) -> None:
         """Track between which records the new calls lie."""
         if operation.has_record and not operation.is_inserted:
-            self.additions.pass_record(operation.record_number)
+            self.additions.note_record(operation.record_number)
         elif self.unclaimed:
-            self.additions.pass_new_call(operation)
+            self.additions.note_new_call(operation)
 
     def _treat_as_new(self, step: LenientOperation) -> None:
         """Take away the record of a step that the old code interrupted. If new code runs it, that is an addition."""

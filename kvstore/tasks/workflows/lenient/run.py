@@ -6,6 +6,12 @@ An *operation* is one call of a step, a child, a sleep or a wait, and its *recor
 - New code may add a call to the run's past. Each entry has a *stamp*, which says how far the run had come, and so
   reveals such a call. The call is then *backdated*: its entries are delivered before the older ones that follow it.
 - A cancellation raises `Cancelled` in the function, after which only its cleanup may call further steps.
+
+For example, the journal has `1 reserve, 2 ship`, and new code calls `audit` between them. `audit` writes entry 3,
+which every replay delivers before entry 2. A record is *unclaimed* until the replay has made its call again.
+
+`is_cancelled` says that `Cancelled` has been raised, and `is_root_cancelled` that the function was still running
+then.
 """
 
 import asyncio
@@ -67,7 +73,7 @@ class LenientRun(Run):
 
     def _load_records(self) -> None:
         self.forecast.probe = None  # the last prediction has not seen the new records
-        self.evidence.read()
+        self.evidence.read_new_stamps()
         super()._load_records()
 
     def _delete_parts(self) -> None:
@@ -94,10 +100,11 @@ class LenientRun(Run):
             self.replay.position.backdate(operation)
         starts_at_once = not request.due_ms and not request.is_wait
         if operation.has_effect and starts_at_once:
-            self.replay.note_effect_start(operation)
+            self.replay.note_effect_start(operation)  # this step or child may be a recorded one under a new name
 
     def _is_added_to_past(self, operation: LenientOperation) -> bool:
         """Whether the stamps prove that new code has added this call to a part of the run that is over."""
+        # Stamps prove nothing if the order of events depends on timing, and only concern calls without an entry.
         if not self.is_repeatable or operation not in self.replay.unrecorded.in_progress:
             return False
         if not self.evidence.is_new(operation):
@@ -125,15 +132,16 @@ class LenientRun(Run):
         """Note what identifies a sleep. Raises `Cancelled` if a cancelled branch repeats an `asyncio.sleep`."""
         assert isinstance(operation, LenientOperation)
         operation.wait_ms = wait_ms
-        if operation.kind == "timer":
-            # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
+        if operation.kind == "timer":  # `asyncio.sleep`; setting `line_digest` makes `is_asyncio_sleep` true
+            # The duration may differ in each replay, as with jitter. The calling line's code still identifies the
+            # sleep.
             operation.line_digest = operation.site.code_digest
             operation.is_handling_error = is_handling_error()
             self.admission.check_repetition(operation)
 
     async def patched(self, name: str, *, retired: bool) -> bool:
         """Return whether to take the new code path: only if old code has not passed this point. Records the answer."""
-        if retired:
+        if retired:  # the old code path has been deleted
             return True
         operation = cast(LenientOperation, self.begin_operation("patch", name, identity=[name]))
         is_past = self._is_added_to_past(operation)
@@ -155,12 +163,13 @@ class LenientRun(Run):
         return None
 
     def _interrupt(self, request: EntryRequest) -> None:
-        self.replay.races.note_cancelled(operation_of(request))
+        self.replay.races.note_cancelled(operation_of(request))  # the step may have won against its timeout before
         super()._interrupt(request)
 
     # The end of the function
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
+        """Return a future that delays the branch's end while its siblings clean up, or None if it may end now."""
         super()._branch_raises(branch, error)
         if self.is_closed:
             return None
@@ -176,7 +185,7 @@ class LenientRun(Run):
 
         That is so if the function has continued as new, has tried to resume its work, or has never got the exception.
         """
-        if self.root.cancelled():
+        if self.root.cancelled():  # it has ended with asyncio's own `CancelledError`
             return False
         error = self.root.exception()
         if error is not None:

@@ -10,6 +10,15 @@ A replayed call *claims* its *record*, the first journal entry that an earlier a
 At the wait, record 2 is unclaimed. A *probe*, which is a trial replay that skips added waits, shows that the code still
 calls `ship`. So the deliveries pause until the wait has ended, and the wait is *backdated*: its entries get the *rank*
 1.5. Entries are delivered by rank, which is otherwise their number.
+
+A call that has moved to another asyncio task, or a sleep whose duration has changed, *adopts* its old record.
+
+A client's cancellation is *pending* until stage 3:
+
+    1. `_may_start` holds back new steps. The run is *drained* when no waiting call has to finish first.
+    2. `_begin_cancellation` cancels the children, and writes a CANCELLING entry.
+    3. `_deliver_or_cancel` raises `Cancelled` in the waiting calls, when that entry's turn has come.
+    4. `_spread_cancellation` carries it through the other asyncio tasks, up to `root`, the function's own.
 """
 
 from abc import abstractmethod
@@ -25,7 +34,7 @@ from kvstore.tasks.workflows.engine.scheduler import Scheduler
 from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.lenient.cancellation.phases import Phase
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.forecast import Probe
+from kvstore.tasks.workflows.lenient.forecast import ProbeResult
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 from kvstore.tasks.workflows.lenient.run import LenientRun
@@ -42,12 +51,15 @@ class LenientScheduler(Scheduler):
     deliveries: LenientDeliveries
 
     @abstractmethod
-    async def _probe(self) -> Probe:
+    async def _probe(self) -> ProbeResult:
         """Find out which records the code still claims once its added calls have ended."""
 
     @property
-    def _will_claim_no_more(self) -> bool:
-        """Whether the replay will claim no further records. It still may after a pending step or an added wait."""
+    def _is_done_claiming(self) -> bool:
+        """Whether the unclaimed records are left over for good.
+
+        They are not while a step is about to start or an added call is waiting, since their calls may follow it.
+        """
         if self.is_finished or self.replay.is_past_all_records:
             return True
         if self.actions.steps.ready:
@@ -59,22 +71,26 @@ class LenientScheduler(Scheduler):
     async def _deliver_next(self) -> bool:
         """Make one move, after which the run's asyncio tasks go on. Returns False if there is nothing to do."""
         run = self.run
-        self.replay.note_blocked()
+        self.replay.note_blocked()  # this method is called only when all of the run's tasks are blocked
         if self._spread_cancellation():
             return True
 
-        # Once the function has ended, its remaining tasks must not consume signals.
+        # *Events* are signals and the ends of children. They must not overtake a pending cancellation, and once the
+        # function has ended, its remaining tasks get none at all.
         events_blocked_from = FIRST_EVENT if run.root.done() else run.cancellation.events_blocked_from
         rank = self.deliveries.adopt_until_next_rank(events_blocked_from)
         if self.replay.unclaimed:
-            must_choose_again = await self._examine_skipped_record(rank)
+            must_choose_again = await self._probe_or_adopt_sleep(rank)
             if must_choose_again:
                 return True
 
         is_paused = run.insertions.pause_before(rank, has_function_ended=run.root.done())
         if not is_paused:
             return self._deliver_or_cancel(rank)
-        # Only the backdated call may go on, with a signal or a child's end that has arrived for it.
+        return self._deliver_while_paused(events_blocked_from)
+
+    def _deliver_while_paused(self, events_blocked_from: float) -> bool:
+        """Deliver only an event for the backdated call, or the cancellation. Returns False if there is neither."""
         if self.deliveries.deliver_event_early(events_blocked_from):
             return True
         return self._deliver_or_cancel(NO_ENTRY)
@@ -108,7 +124,7 @@ class LenientScheduler(Scheduler):
             return False
         return not self.is_finished and self.run.cancellation.is_drained
 
-    async def _examine_skipped_record(self, rank: float, /) -> bool:
+    async def _probe_or_adopt_sleep(self, rank: float, /) -> bool:
         """If the next delivery would skip an unclaimed record, run a probe, or give the record to a changed sleep.
 
         Returns whether it has done either, so that the next entry must be chosen again.
@@ -129,7 +145,7 @@ class LenientScheduler(Scheduler):
         cancellation = self.run.cancellation
         is_cancellation_due = not self.actions.steps.running and cancellation.is_drained
         if is_cancellation_due:
-            if not self.actions.writes.running:
+            if not self.actions.writes.running:  # otherwise, the end of the write wakes the scheduler again
                 self._begin_cancellation()
         elif cancellation.phase is not Phase.CANCELLING_CHILDREN:
             self.actions.start_ready(self._may_start)
@@ -137,8 +153,8 @@ class LenientScheduler(Scheduler):
     def _begin_cancellation(self) -> None:
         """Cancel the run's children in the background. That ends with a CANCELLING entry, which raises `Cancelled`."""
         self._refuse_cancellation_in_past()
-        note = self.run.cancellation.begin_cancelling_children()
-        self.actions.start(partial(self._cancel_children, note), self.actions.steps, copy_context())
+        timeline_note = self.run.cancellation.begin_cancelling_children()
+        self.actions.start(partial(self._cancel_children, timeline_note), self.actions.steps, copy_context())
 
     def _refuse_cancellation_in_past(self) -> None:
         """Fail the run if it would be cancelled at a wait that new code has added before completed calls.

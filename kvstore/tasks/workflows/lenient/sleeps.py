@@ -22,9 +22,9 @@ from kvstore.tasks.workflows.engine.replay import identity_of
 from kvstore.tasks.workflows.journal.entries import Kind
 from kvstore.tasks.workflows.journal.journal import Journal
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.forecast import Probe
+from kvstore.tasks.workflows.lenient.forecast import ProbeResult
 from kvstore.tasks.workflows.lenient.operations import LenientOperation, operation_of
-from kvstore.tasks.workflows.lenient.records import is_from_asyncio_sleep, line_of, names_its_branch
+from kvstore.tasks.workflows.lenient.records import has_branch_id, is_from_asyncio_sleep, line_digest_of
 from kvstore.tasks.workflows.lenient.replay import LenientReplay
 
 
@@ -33,7 +33,7 @@ class ChangedSleeps:
     journal: Journal
     replay: LenientReplay
     deliveries: LenientDeliveries  # has the requests of the waiting calls
-    probe: Probe
+    probe: ProbeResult
 
     def adopt_one(self) -> bool:
         """Let at most one waiting sleep adopt an orphaned record. Returns whether a sleep has done so."""
@@ -54,7 +54,7 @@ class ChangedSleeps:
         for record in self._records_ahead(sleep.branch.id):
             if not _is_same_sleep_function(sleep, record) or self.probe.has_claimed(record):
                 break
-            call = (identity_of(record), line_of(record))
+            call = (identity_of(record), line_digest_of(record))
             if call in seen_calls:  # this record belongs to the next round of a loop
                 break
             seen_calls.add(call)
@@ -64,7 +64,7 @@ class ChangedSleeps:
     def _records_ahead(self, branch_id: int) -> Iterator[JournalEntry]:
         """Yield the branch's unclaimed records after the last delivered entry. Old records may belong to any branch."""
         for record in self._unclaimed_after(self.replay.position.cursor):
-            if record.branch == branch_id or not names_its_branch(record):
+            if record.branch == branch_id or not has_branch_id(record):
                 yield record
 
     def _unclaimed_after(self, number: int) -> Iterator[JournalEntry]:

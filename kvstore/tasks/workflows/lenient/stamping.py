@@ -5,7 +5,11 @@ A step gets its journal entry only when it ends. So each entry has a *stamp*, wh
     await step(reserve)                       # entry 1
     await gather(step(charge), step(mail))    # entry 2, for `charge`: settled_until=2, in_progress=[mail]
 
-This stamp says: "Of my calls before the delivery of entry 2, only `mail` has no entry yet." evidence.py reads it.
+So of the calls (*operations*) made before the function received entry 2, only `mail` had no entry. That is *evidence*
+for evidence.py: any further call that a replay makes there is new.
+
+All positions are entry numbers. While `charge` runs, three of them are 1: `cursor`, the newest received entry;
+`blocked_at`, the cursor when the function last blocked; and `called_after`, the cursor when `charge` was called.
 """
 
 from typing import Final, final
@@ -29,10 +33,13 @@ class Stamper:
     def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
         """Return the stamp for an entry of the operation.
 
-        is_late: the operation ends although it was cancelled, and must not look like the winner of its race.
+        is_late: the operation ends although it was cancelled, as by a timeout, and must not seem to have been in time.
         """
-        without_evidence = Stamp(line_digest=operation.line_digest)  # identifies only the calling line of a sleep
-        if self._position.is_backdated_here(operation):  # a call that is inserted into the past shows no progress
+        # The digest lets a replay recognise an `asyncio.sleep` by its line of code, so every stamp has it.
+        without_evidence = Stamp(line_digest=operation.line_digest)
+        # A call that new code has added to the past is *backdated*: its stamp names the older entry that it
+        # precedes.
+        if self._position.is_backdated_here(operation):
             return without_evidence._replace(backdated_to=operation.backdated_to)
         if is_late or len(self._unrecorded.in_progress) > IN_PROGRESS_MAX:
             return without_evidence
@@ -47,12 +54,14 @@ class Stamper:
             line_digest=operation.line_digest, settled_until=next_number, in_progress=others, signalled=signalled
         )
 
-    def last_seen_before_unstarted_steps(self) -> int:
-        """Return the position at which a stopping worker suspends a run whose next steps it has not started.
+    def handover_position(self) -> int:
+        """Return the entry number at which a stopping worker suspends a run whose next steps it has not started.
 
-        The next worker must not take those steps for new ones. If they were called after entry 5, this returns 5. But
-        if a recorded call is waiting too, a suspension at 5 would look like an ordinary one, so this returns 4.
+        If the steps were called after entry 5, this is 5. But if a recorded call, such as a sleep, is waiting too,
+        the next worker would conclude that the run had only slept at 5, and that the steps are new code. Then this
+        is 4.
         """
+        # Nothing runs at a suspension, so the calls that are still in progress have not started.
         first_unstarted = next(iter(self._unrecorded.in_progress), None)
         number = self._position.cursor if first_unstarted is None else first_unstarted.called_after
         is_recorded_call_waiting = any(operation_of(request).has_entry for request in self._deliveries.requests)

@@ -10,7 +10,7 @@ difference is whether the replay still claims the records that come next. With t
 Code that skips a recorded call reaches its next calls earlier than the old code did, and may win a race that it had
 lost. So a replay also diverges if it cancels an operation that had ended, such as a timeout that had fired.
 
-Error messages say that a diverging replay "went astray".
+Steps and children are *effects*. Error messages say that a diverging replay "went astray".
 """
 
 from kvstore.pb.tasks_pb2 import JournalEntry
@@ -34,7 +34,8 @@ def find_divergence(replay: LenientReplay, *, is_complete: bool) -> Failure | No
     if race_failure is not None:
         return race_failure
 
-    # The run once took the new path of an `if await patched(name)`. Code that does not ask again lacks that path.
+    # An unclaimed patch means that the run took the new path of an `if await patched(name)` that this code lacks. A
+    # replay that has stopped midway shows that only for the patches up to its next record.
     next_number = replay.next_unclaimed(replay.position.last_record)
     for patch in replay.unclaimed_patches.values():
         if is_complete or patch.number <= next_number:
@@ -49,11 +50,12 @@ def find_divergence(replay: LenientReplay, *, is_complete: bool) -> Failure | No
 
 def _replaced_record(replay: LenientReplay, operation: LenientOperation, *, is_complete: bool) -> JournalEntry | None:
     """Return the unclaimed record that an added step or child would repeat, or whose place it would take."""
-    if operation.has_record:
+    if operation.has_record:  # it had only moved to another asyncio task, and has found its record since
         return None
     records = replay.unclaimed_effects.records
     if operation.is_handling_error and is_complete:
-        records = replay.unclaimed  # compensation must not replace a sleep or a wait either
+        # The replay may have raised where the old code went on, so even a skipped sleep or wait counts.
+        records = replay.unclaimed
     for record in records.values():
         if _repeats(operation, record):
             return record
@@ -80,9 +82,9 @@ def _displaces(operation: LenientOperation, record: JournalEntry) -> bool:
 
 def divergence_failure(operation: LenientOperation, record: JournalEntry) -> Failure:
     """Return the failure for an operation that is called where the journal has this record."""
-    how = " with other arguments" if record.name == operation.name else ""
-    why = f" to handle {operation.handled_error:.200}" if operation.handled_error else ""
-    call = f"it calls the {operation.kind} {operation.name}{why}"
+    arguments_clause = " with other arguments" if record.name == operation.name else ""
+    handler_clause = f" to handle {operation.handled_error:.200}" if operation.handled_error else ""
+    call = f"it calls the {operation.kind} {operation.name}{handler_clause}"
     return went_astray(
-        operation.site.line, f"{call}, but entry {record.number} of the journal is {describe(record)}{how}"
+        operation.site.line, f"{call}, but entry {record.number} of the journal is {describe(record)}{arguments_clause}"
     )

@@ -19,7 +19,8 @@ from kvstore.tasks.workflows.loop.context import branch_context, switch_attempt_
 from kvstore.tasks.workflows.loop.coroutine_proxy import CoroutineProxy, begin_await, calling_frames
 from kvstore.tasks.workflows.loop.lines import shown_line, user_frames
 
-_SERIAL_BITS: Final = 12  # leaves room for 4096 branches between the first serials of two runs
+# A branch's *serial* is its hash. A run counts them up from a checksum of its id, shifted left by this many bits.
+_SERIAL_BITS: Final = 12
 
 
 class Branch(asyncio.Task[Any]):
@@ -42,12 +43,15 @@ class Branch(asyncio.Task[Any]):
         self._coroutine = coroutine
         self._parent: Branch | None = parent
         self.branches = branches
+
         self._calls_by_identity: dict[object, int] = {}  # counts the calls of `next_id`
         self.id: int = 0  # only the root keeps 0
+
         self.attempt_context: Context = branches.attempt_context  # the worker's variables when the branch last ran
         self.awaited: Any = None  # the future on which the branch is blocked
         self.has_failed_before = False  # an earlier attempt has already seen the branch's exception
         self.last_timer_entries: list[int] = []  # the journal entries to blame if the branch raises `TimeoutError`
+
         if parent is not None:
             self.id = parent.next_id(*_identity(coroutine))
             self.attempt_context = parent.attempt_context
@@ -85,7 +89,10 @@ class Branch(asyncio.Task[Any]):
 
     @property
     def is_exiting(self) -> bool:
-        """Whether the branch or an ancestor is blocked in an `__aexit__` method. That of `TaskGroup` is ignored."""
+        """Whether the branch or an ancestor is cleaning up in an `__aexit__` method.
+
+        That of `TaskGroup` does not count, since it is where a parent waits for the ordinary work of its tasks.
+        """
         names = [coroutine.__qualname__ for coroutine in self._coroutines()]
         if any(name.endswith("__aexit__") and name != "TaskGroup.__aexit__" for name in names):
             return True
@@ -100,7 +107,7 @@ class Branch(asyncio.Task[Any]):
             self.attempt_context = latest
 
     def check_await(self, awaited: Any) -> Any:
-        """Return the future for which the task must wait."""
+        """Return the future for which the task must wait: `awaited`, or a substitute if that is of another loop."""
         if asyncio.isfuture(awaited) and awaited.get_loop() is not self.get_loop():
             return self._await_other_loop(awaited)
         return awaited
@@ -110,15 +117,16 @@ class Branch(asyncio.Task[Any]):
 
         The end of an `async with` block is exempt, since it may close a session that a step has opened on the host.
         """
-        loop = cast(Any, self.get_loop())
+        loop = cast(Any, self.get_loop())  # a `RunLoop`, whose module imports this one
         awaited._asyncio_future_blocking = False  # as a task does when it takes a yielded future
         if self.is_exiting and awaited.get_loop() is loop.host:
             host_wait = loop.on_host(lambda: asyncio.wait([awaited]))
-            return begin_await(host_wait)
+            return begin_await(host_wait)  # a future of the run's own loop, which ends after `awaited`
         refusal = self.branches.fail_run(io_failure("awaits a future of another loop", self.blocked_line()))
-        return self._coroutine.throw(refusal)
+        return self._coroutine.throw(refusal)  # if the coroutine catches it, this returns what it awaits next
 
     def delay_error(self, error: Exception) -> asyncio.Future[None] | None:
+        """Return a future to wait for before the branch ends with this error, or None if it may end now."""
         return self.branches.on_error(self, error)
 
     def note_blocked(self, awaited: Any) -> None:
@@ -127,7 +135,7 @@ class Branch(asyncio.Task[Any]):
         is_untracked = type(awaited) is asyncio.Future  # the futures that the run's loop creates are subclasses
         if is_untracked:
             branches.awaiting_untracked.add(self)
-        elif branches.awaiting_untracked:
+        elif branches.awaiting_untracked:  # only saves the call of `__hash__` in the usual case of an empty set
             branches.awaiting_untracked.discard(self)
 
     # The lines of the user's code that error messages name

@@ -6,6 +6,9 @@ which is a hash of the run's state at that time. A replay that differs from eith
     the replay went astray at shop.py:12: it calls the step bill, but entry 2 of the journal is the step charge
 
 *Lenient* code is a version of the workflow without `strict=True`.
+
+An *operation* is one call, and has a *request* while it waits for the *delivery* of its entry. A run that only waits
+is *suspended*: it leaves its worker.
 """
 
 from dataclasses import dataclass
@@ -29,18 +32,18 @@ class DifferenceFinder:
     deliveries: StrictDeliveries
     branches: Branches
 
-    def find_before(self, entry_number: float) -> Failure | None:
+    def check_up_to(self, entry_number: float) -> Failure | None:
         """Return how the replay differs, or None. The stamps that agree with the replay are consumed.
 
         entry_number: the entry that is delivered next, or END_OF_JOURNAL, which is infinity.
         """
         record = self.replay.skipped_record(entry_number)
         if record is not None:
-            if record.kind == Kind.PATCH:
+            if record.kind == Kind.PATCH:  # the run took the new path of a `patched()` call that this code lacks
                 return unknown_patch(record)
             return self._contrast_with(f"entry {record.number} of the journal is {describe(record)}", record)
 
-        mismatching_stamp = self.replay.consume_stamps(entry_number, self.deliveries.fingerprint)
+        mismatching_stamp = self.replay.consume_until_mismatch(entry_number, self.deliveries.fingerprint)
         if mismatching_stamp is not None:
             next_number = mismatching_stamp.taken_after + 1
             return self._contrast_with(f"the run had made other calls before entry {next_number} of the journal")
@@ -51,8 +54,8 @@ class DifferenceFinder:
             return self._contrast_with(f"the run had interrupted {step} at entry {entry_number} of the journal")
 
         if entry_number == END_OF_JOURNAL and self._has_added_call_before_suspension():
-            suspended_at = self.journal.past.suspended_at
-            return self._contrast_with(f"the run had waited without it after entry {suspended_at} of the journal")
+            suspended_after = self.journal.past.suspended_at
+            return self._contrast_with(f"the run had waited without it after entry {suspended_after} of the journal")
         return None
 
     def _missed_interruption(self, entry_number: float) -> JournalEntry | None:
@@ -77,12 +80,13 @@ class DifferenceFinder:
     def _unrecorded_calls(self) -> list[Operation]:
         """Return the waiting operations that have no record, the latest first."""
         waiting = [request.operation for request in reversed(self.deliveries.requests)]
-        return [operation for operation in waiting if operation.key not in self.journal.index.first_number_by_key]
+        recorded_keys = self.journal.index.first_number_by_key
+        return [operation for operation in waiting if operation.key not in recorded_keys]
 
     def _has_added_call_before_suspension(self) -> bool:
         """Whether a call without a record precedes a suspension by lenient code.
 
-        That code leaves no fingerprints, but suspends a run only when each waiting call has a record. If it did so
+        Lenient code leaves no fingerprints, but suspends a run only when each waiting call has a record. If it did so
         after entry 5, then a call that the replay makes after entry 4 and that has no record must be new.
         """
         suspended_after = self.journal.past.suspended_at
@@ -94,7 +98,8 @@ class DifferenceFinder:
 
         first_called_after = min(call.called_after for call in calls)
         if first_called_after == suspended_after:
-            # If the run was not waiting, a stopping worker suspended it, and may have left this call unstarted.
+            # The call is new if the run was suspended to wait. Otherwise, a stopping worker may have left it
+            # unstarted.
             return self.deliveries.was_waiting_at(suspended_after)
         return first_called_after < suspended_after
 
@@ -135,6 +140,7 @@ def _describe_mismatch(operation: Operation, record: JournalEntry) -> str:
     """Say why a record does not belong to an operation, unless their names show that."""
     if operation.name != record.name:
         return ""
-    if record.key.startswith(operation.identity) and operation.branch.id != record.branch:
+    has_same_arguments = record.key.startswith(operation.identity)  # a key begins with a digest of the call
+    if has_same_arguments and operation.branch.id != record.branch:
         return " in another task"
     return " with other arguments"

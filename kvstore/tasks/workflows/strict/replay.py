@@ -3,8 +3,10 @@
 Calls: the first journal entry of a call is its *record*. The replay *claims* a record by making the same call again.
 
 States: each entry has a *stamp* with a *fingerprint*, a hash of the run's state, which the replay must reach too. If
-`step(a)` becomes `gather(step(a), step(b))`, all records are claimed, but the fingerprint differs. A past that does not
-end with a valid fingerprint is *unverified*.
+`step(a)` becomes `gather(step(a), step(b))`, all records are claimed, but the fingerprint differs.
+
+The *past* is what earlier attempts have done. It is *unverified* if its newest record has no fingerprint to compare
+with: code without `strict=True` wrote it, the state depended on timing, or resuming the run has undone that state.
 """
 
 from heapq import heappop, heappush
@@ -19,7 +21,9 @@ from kvstore.tasks.workflows.strict.resumption import Resumption
 from kvstore.tasks.workflows.strict.stamps import NO_FINGERPRINT, Stamp, has_stamp
 
 END_OF_JOURNAL: Final = inf  # the position after all entries, for comparisons with their numbers
-_STAMPED: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}  # a patch is written before the run's tasks are blocked
+# The kinds of entries in which strict code stores its current fingerprint. A fingerprint is taken when all of the
+# run's tasks are blocked, and `patched()` writes its entry without waiting for that.
+_FINGERPRINTED_KINDS: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}
 
 
 @final
@@ -36,15 +40,16 @@ class StrictReplay(Replay[Operation]):
         resumption = Resumption(self._journal)  # a run that has failed and was resumed need not repeat everything
         for entry in past.newly_loaded:
             self._load_stamp(entry, resumption)
-        past.records_to_claim = resumption.required_records()
+        past.records_to_claim = resumption.required_records()  # the base class takes them from there
         super().load_records()
 
     def _load_stamp(self, entry: JournalEntry, resumption: Resumption) -> None:
+        """Queue the entry's stamp for comparison, and note whether a past that ends with this entry is verified."""
         stamp = Stamp.of(entry)
         must_match = stamp.fingerprint != NO_FINGERPRINT and resumption.is_stamp_valid(stamp, entry.number)
         if must_match:
             heappush(self._pending_stamps, stamp)
-        if entry.kind in _STAMPED:
+        if entry.kind in _FINGERPRINTED_KINDS:
             self.last_unverified_number = 0 if must_match else entry.number
             self.follows_lenient_code = not has_stamp(entry)
 
@@ -68,7 +73,8 @@ class StrictReplay(Replay[Operation]):
         """Whether earlier attempts have passed this point, but have left no fingerprint to compare with."""
         if not self.has_unverified_past:
             return False
-        if self.last_delivered < self.last_unverified_number:
+        is_before_newest_record = self.last_delivered < self.last_unverified_number
+        if is_before_newest_record:
             return True
         # The run may have read further entries, without writing any, before it was last suspended.
         return self.last_delivered <= self._journal.past.suspended_at
@@ -80,7 +86,7 @@ class StrictReplay(Replay[Operation]):
             return None
         return record
 
-    def consume_stamps(self, before_number: float, fingerprint: int) -> Stamp | None:
+    def consume_until_mismatch(self, before_number: float, fingerprint: int) -> Stamp | None:
         """Consume the stamps taken before that entry number. Stop at one with another fingerprint, and return it."""
         while self._pending_stamps and self._pending_stamps[0].taken_after < before_number:
             if self._pending_stamps[0].fingerprint != fingerprint:

@@ -10,6 +10,9 @@
 
 The resumed run must call `reserve` as before, and tries `charge` again. It need not make the handler's calls, which are
 its *compensation*. A call's *record* is its first entry, whose *stamp* says when and in what state the call was made.
+
+The *failure* begins with the error, at entry 2, and the run *ends* at entry 6. A stamp has two entry numbers:
+`called_after` is the newest entry received before the call, and `taken_after` the newest when the state was noted.
 """
 
 from typing import Final, final
@@ -31,7 +34,7 @@ class Resumption:
         self._entries = journal.past.newly_loaded
         self._rewinds = journal.rewinds  # knows which entries the resumption has undone
         self._compensation = self._compensation_numbers()
-        self._same_states_until = self._first_changed_number()
+        self._same_states_until = self._find_same_states_until()
 
     def required_records(self) -> list[JournalEntry]:
         """Return the records of the calls that the replay must make, in the journal's order."""
@@ -66,29 +69,34 @@ class Resumption:
         entries = [entry for entry in self._entries if entry.number < self._rewinds.last_resume_number]
         keys_since_failure = {entry.key for entry in entries if entry.number in self._rewinds.failure_start_by_entry}
         numbers = set()
-        for entry in _handler_calls_before_failures(entries):
+        for entry in _handler_calls_before_ends(entries):
             # A step or a child from before the failure stays required, or the run might repeat its effect.
-            if entry.kind not in EFFECTS or entry.key in keys_since_failure:
+            stays_required = entry.kind in EFFECTS and entry.key not in keys_since_failure
+            if not stays_required:
                 numbers.add(entry.number)
         return numbers
 
-    def _first_changed_number(self) -> int:
-        """Return the entry number before which the run passes through the same states as before its failure."""
+    def _find_same_states_until(self) -> int:
+        """Return the entry number before which the run passes through the same states as before its failure.
+
+        In the example this is 1, since `charge`, the first call that is undone, was made after entry 1.
+        """
         rewinds = self._rewinds
-        followed_failure = rewinds.failure_start_by_entry.keys()
-        undone_numbers = {*rewinds.forgotten, *followed_failure, *self._compensation}
+        followed_failure = rewinds.failure_start_by_entry.keys()  # entries 2 to 6
+        retried_errors = rewinds.forgotten  # entry 2
+        undone_numbers = {*retried_errors, *followed_failure, *self._compensation}
 
         first_number = min([rewinds.last_resume_number, *undone_numbers])
         for entry in self._entries:
-            is_replaced_by_rerun = entry.key in rewinds.discarded_keys
+            is_replaced_by_rerun = entry.key in rewinds.discarded_keys  # a client has rerun the run from a step
             is_undone = entry.number in undone_numbers or is_replaced_by_rerun
             if is_undone and _belongs_to_call(entry):  # the state differs from the moment of the call on
                 first_number = min(first_number, Stamp.of(entry).called_after)
         return first_number
 
 
-def _handler_calls_before_failures(entries: list[JournalEntry]) -> list[JournalEntry]:
-    """Return the entries of calls in exception handlers, unless ordinary work went on before the run failed."""
+def _handler_calls_before_ends(entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return the entries of calls in exception handlers, unless ordinary work went on before the run ended."""
     calls: list[JournalEntry] = []
     candidates_by_branch: dict[int, list[JournalEntry]] = {}
     for entry in entries:
@@ -96,7 +104,7 @@ def _handler_calls_before_failures(entries: list[JournalEntry]) -> list[JournalE
             for candidates in candidates_by_branch.values():
                 calls += candidates
             candidates_by_branch.clear()
-        elif entry.kind in BEGINNINGS and _belongs_to_call(entry):
+        elif entry.kind in BEGINNINGS and _belongs_to_call(entry):  # a kind with which a call begins
             if Stamp.of(entry).is_handling_error:
                 candidates_by_branch.setdefault(entry.branch, []).append(entry)
             elif entry.branch == _ROOT_BRANCH:  # the whole run has recovered

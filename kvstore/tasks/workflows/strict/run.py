@@ -4,6 +4,8 @@ A worker continues a run by *replaying* it: it calls the workflow's function fro
 *operation* (a call of a step, a child, a sleep or a wait) from the run's journal. To detect changed code, each new
 entry gets a *stamp* with a hash of the run's state, which scheduler.py compares in later replays. A deliberate change
 must be guarded with `patched()`.
+
+The scheduler *delivers* the entries: it hands them to the waiting operations, one at a time.
 """
 
 from functools import partial
@@ -42,17 +44,21 @@ class StrictRun(Run):
         super()._load_records()
 
     def _delete_parts(self) -> None:
+        """Break the reference cycles of a finished run, so that it is freed without the garbage collector."""
         super()._delete_parts()
         del self.unverified_past, self.child_canceller
 
     @property
     def open_cancel_requests(self) -> list[int]:
         """The CANCEL entries that still count after `continue_as_new`, because they never reached the function."""
-        return [] if self.is_root_cancelled else self.journal.index.cancel_requests
+        has_function_seen_cancel = self.is_root_cancelled
+        return [] if has_function_seen_cancel else self.journal.index.cancel_requests
 
     def make_entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         """Make an entry of an operation, and stamp it with the run's state."""
         entry = super().make_entry(operation, kind, **fields)
+        # If the run fails and is resumed, these two tell whether the call must be repeated. `called_after` is the
+        # number of the newest entry that had been delivered at the call.
         stamp = self.stamp._replace(
             called_after=operation.called_after, is_handling_error=int(operation.is_handling_error)
         )
@@ -76,7 +82,7 @@ class StrictRun(Run):
         if self.replay.is_in_past:
             return retired
 
-        operation.is_handling_error = is_handling_error()
+        operation.is_handling_error = is_handling_error()  # for the stamp; other operations set it as they wait
         # Even a retired patch is recorded: during a deploy, a worker that still has both paths may replay the run.
         answer = PATCH_RETIRED if retired else PATCH_APPLIED
         entry = self.make_entry(operation, Kind.PATCH, data=answer)
@@ -84,7 +90,7 @@ class StrictRun(Run):
         return True
 
     async def _write_patch(self, entry: JournalEntry) -> None:
-        if self.is_closed or self.journal.store.is_dry:
+        if self.is_closed or self.journal.store.is_dry:  # a dry run only tests the code, and writes nothing
             return
         try:
             await self.journal.write(entry)

@@ -45,9 +45,11 @@ class StrictScheduler(Scheduler):
     async def _deliver_next(self) -> bool:
         """Compare the replay with the journal, and deliver the next entry. Returns False if there is none."""
         number = self._next_number()
-        if self._differences.find_before(number) is not None:
+        if self._differences.check_up_to(number) is not None:
             number = await self._await_stragglers()  # raises if the difference remains
-        if self.replay.is_in_unverified_past:  # there is no fingerprint here, so collect other evidence
+        # Earlier attempts may have passed this point without a fingerprint, as code without `strict=True` does. Then
+        # the calls that are waiting here are the only sign of changed code.
+        if self.replay.is_in_unverified_past:
             self.run.unverified_past.note_blocked_replay(has_function_ended=self.run.root.done())
 
         if number == END_OF_JOURNAL:
@@ -64,9 +66,11 @@ class StrictScheduler(Scheduler):
     def _next_number(self) -> float:
         """Return the number of the next entry to deliver, or END_OF_JOURNAL, which is above all numbers."""
         if self.run.root.done():  # the remaining branches must not consume signals
+            # blocks all signals and ends of children
             delivery = self.deliveries.select_next(events_blocked_from=FIRST_EVENT)
         else:
             delivery = self.deliveries.select_next()
+        # In a strict run, a delivery's rank is simply its entry's number.
         requested_number = END_OF_JOURNAL if delivery is None else delivery.rank
         cancel_number = pending_cancel_number(self.run)
         if cancel_number is None:
@@ -81,7 +85,7 @@ class StrictScheduler(Scheduler):
         deadline = self.run.loop.host.time() + STRAGGLER_SECONDS
         while True:
             number = self._next_number()
-            failure = self._differences.find_before(number)
+            failure = self._differences.check_up_to(number)
             if failure is None:
                 return number
             if not self._may_wake_without_entry or self.run.loop.host.time() > deadline:
@@ -103,8 +107,8 @@ class StrictScheduler(Scheduler):
                 return None
             if not self._has_unstamped_progress():
                 break
-            numbers = self.run.stamp.numbers()
-            await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
+            stamp_entry = JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=self.run.stamp.numbers())
+            await self.journal.write(stamp_entry)
 
         if self._is_leaving_steps_to_next_worker:
             self._keep_unstarted_steps_out_of_past(suspension)
@@ -117,7 +121,7 @@ class StrictScheduler(Scheduler):
         an entry for each call before `suspension.seen`, so that number must not advance.
         """
         if self.replay.follows_lenient_code:
-            suspension.seen = self.journal.past.suspended_at
+            suspension.seen = self.journal.past.suspended_at  # the entry number that the previous suspension reported
 
     def _has_unstamped_progress(self) -> bool:
         """Whether an operation has ended since the newest fingerprint in the journal was taken."""
@@ -129,9 +133,9 @@ class StrictScheduler(Scheduler):
 
         for entry in reversed(self.journal.entries):
             if entry.number <= last_end:
-                break
+                break  # older entries cannot have a later stamp
             if Stamp.of(entry).taken_after >= last_end:
-                return False
+                return False  # this stamp already covers the operation's end
         return True
 
     # Starting steps and writes

@@ -55,7 +55,7 @@ class Cancellation:
         self._branches = branches
         self._deliveries = deliveries
         self._causes = causes
-        self._has_begun_with_children = False
+        self._is_cancelling_children = False
 
     @property
     def phase(self) -> Phase:
@@ -65,7 +65,7 @@ class Cancellation:
             return Phase.NOT_REQUESTED
         if self._journal.index.cancelling_at:
             return Phase.RECORDED
-        return Phase.CANCELLING_CHILDREN if self._has_begun_with_children else Phase.DRAINING
+        return Phase.CANCELLING_CHILDREN if self._is_cancelling_children else Phase.DRAINING
 
     @property
     def is_pending(self) -> bool:
@@ -94,7 +94,10 @@ class Cancellation:
         return self.is_pending and not any(map(self.must_wait_for, self._deliveries.requests))
 
     def must_wait_for(self, request: EntryRequest) -> bool:
-        """Whether the operation may still start and finish before `Cancelled` is raised."""
+        """Whether the operation may still start and finish before `Cancelled` is raised.
+
+        An ordinary step may not start. If it is already running, the scheduler itself waits for its end.
+        """
         operation = operation_of(request)
         if request.is_wait:
             return False  # a sleep or a wait could take for ever
@@ -106,7 +109,11 @@ class Cancellation:
         return not is_awaiting_retry and self._is_in_past(operation)
 
     def _is_in_past(self, operation: LenientOperation) -> bool:
-        """Whether new code makes this call before completed calls, which the function must reach to undo them."""
+        """Whether a change of the workflow's code has put this call before calls that the run has completed.
+
+        Suppose that `charge` has run, and the code now calls `audit` before it. If `audit` raised `Cancelled`, the
+        replay would never reach `charge`, and so would not refund it.
+        """
         cleanup_from = self._journal.index.cancelling_at or inf
         if self._replay.has_record_ahead_of(operation.branch, before=cleanup_from):
             return True
@@ -117,7 +124,7 @@ class Cancellation:
 
     def begin_cancelling_children(self) -> str:
         """Enter that phase, log the steps that will not run, and return the note for the CANCELLING entry."""
-        self._has_begun_with_children = True
+        self._is_cancelling_children = True
         return self.report_skipped([request.operation for request in self._deliveries.requests])
 
     def report_skipped(self, operations: Sequence[Operation]) -> str:
@@ -146,9 +153,9 @@ class Cancellation:
         store = self._journal.store
         if store.is_dry or operation.is_timeout or not operation.is_cleanup:
             return
-        # Interrupting a wait at the end of its block, such as the backoff of a retry loop, skips no work.
-        awaits_child = operation.kind == "result"
-        if awaits_child or operation.site.precedes_work:
+        awaits_child = operation.kind == "result"  # a call of `Child.result`
+        skips_work = awaits_child or operation.site.precedes_work  # unlike a backoff at the end of its block
+        if skips_work:
             text = "a cancellation has interrupted compensation or cleanup"
             log_once(log, text, task=store.id, line=operation.site.line)
 

@@ -26,7 +26,8 @@ class Finding(NamedTuple):
     """The result of a dry run."""
 
     failure: Failure | None  # why a real attempt would stop
-    is_complete: bool  # the dry run has come to the end of the journal
+    # False if the dry run is undecided. `failure` then covers only the part of the journal that it has replayed.
+    is_complete: bool
     added: set[str]  # the identities of the new steps and children that may replace a record, like `bill`
     unused: Sequence[JournalEntry] = ()  # the unclaimed records of steps and children
 
@@ -48,23 +49,27 @@ async def evaluate_code(start: Callable[[], Awaitable[DryRun]]) -> Finding:
 
 
 async def _refine_by_guessing(run: DryRun, finding: Finding) -> Finding:
+    """Play a second dry run with guesses, and clear, replace or keep the failure of the undecided first one."""
     # A guess gives a step the result of another one, which must not lead to real I/O.
     run.journal.store.allows_io = False
     guesses = Guesses(run.replay)
-    run.replay.guess_key = guesses.guess_key
-    await run.play()
+    run.replay.guess_key = guesses.guess_key  # the replay asks this hook for the record of each call
+    await run.play()  # its own finding rests on the guesses, so only their fate matters
 
     if guesses.is_refuted:  # the function still makes the recorded call, so the new step does not replace it
         return finding._replace(failure=None)
-    if guesses.first_failure is not None and run.replay.is_past_all_records:  # the rest of the journal fits
-        return finding._replace(failure=guesses.first_failure)
-    return finding
+    failure_if_guess_is_right = guesses.first_failure
+    if failure_if_guess_is_right is not None and run.replay.is_past_all_records:  # the rest of the journal fits
+        return finding._replace(failure=failure_if_guess_is_right)
+    return finding  # the guesses are neither refuted nor confirmed
 
 
 def _needs_guesses(finding: Finding, replay: LenientReplay) -> bool:
     """Whether a dry run has stopped early after new steps, and a guess about them could change its finding."""
     if finding.is_complete or not finding.added:
         return False
+    # Two failures hold whatever the new steps are: the code cancels a call that had ended, such as a timeout that
+    # had fired, or it lacks a `patched()` path that the run has taken.
     changes_winner_of_race = replay.races.suspected_reversal is not None
     is_left_to_newer_worker = finding.failure is not None and finding.failure.is_released
     return not changes_winner_of_race and not is_left_to_newer_worker

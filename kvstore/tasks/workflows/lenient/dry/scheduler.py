@@ -4,6 +4,8 @@ A replayed call *claims* its *record*, the first entry that an earlier attempt w
 not carried out, but gets an invented entry. The `Finding` says whether the code still fits the journal.
 
 A *probe* is a dry run that also skips the waits that new code has added, to see which records are claimed after them.
+
+A dry run stops with `UNDECIDED` if it cannot tell how the code goes on, as when that uses an invented result.
 """
 
 from collections import Counter
@@ -14,7 +16,7 @@ from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.lenient.dry.evaluation import Finding
-from kvstore.tasks.workflows.lenient.forecast import Probe
+from kvstore.tasks.workflows.lenient.forecast import ProbeResult
 from kvstore.tasks.workflows.lenient.run import LenientRun
 from kvstore.tasks.workflows.lenient.scheduler import LenientScheduler
 from kvstore.tasks.workflows.lenient.verdicts import find_divergence
@@ -34,30 +36,34 @@ async def dry_copy(run: LenientRun) -> LenientRun:
         serial=journal.serial,
         now_ms=journal.clock.now_ms(),
         offset_ms=journal.offset_ms,
-        seen=journal.past.suspended_at,
+        seen=journal.past.suspended_at,  # the newest entry that the run had seen at its last suspension
     )
+    # The copy must decide as the original does. So it takes the same entries for those of earlier attempts, and
+    # inherits the permission for I/O and the result of the last probe.
     copy: LenientRun = await run.function.dry_run(run.attempt, snapshot, journal.past.loaded_until)
     copy.journal.store.allows_io = store.allows_io
     copy.forecast.probe = run.forecast.probe
     return copy
 
 
-async def probe(run: LenientRun) -> Probe:
+async def probe(run: LenientRun) -> ProbeResult:
     """Find out which records the code still claims once its added calls have ended."""
     copy = await dry_copy(run)
     finding = await _ProbeScheduler(copy).play()
     certain_until = inf if finding.is_complete else copy.replay.position.cursor
-    return Probe(frozenset(copy.replay.unclaimed), certain_until, run.journal.last_number)
+    return ProbeResult(frozenset(copy.replay.unclaimed), certain_until, run.journal.last_number)
 
 
 class DryScheduler(LenientScheduler):
+    """Drives one dry run. Where a real run would be suspended, it skips the time or ends."""
+
     async def play(self) -> Finding:
         """Take the dry run as far as it can go, and close it."""
         try:
             await self._advance_past_records()
             # Closing the run cancels its function, so these must be read first.
             error = self._function_error()
-            is_complete = self._will_claim_no_more and not self._may_stem_from_invented_result(error)
+            is_complete = self._is_done_claiming and not self._may_stem_from_invented_result(error)
         except RunStopped as stopped:
             if stopped.failure is not UNDECIDED:
                 return Finding(stopped.failure, is_complete=True, added=self.replay.additions.identities)
@@ -80,7 +86,7 @@ class DryScheduler(LenientScheduler):
                 await self.run.changed.wait()
             elif actions.next_due_ms():
                 actions.advance_to(actions.next_due_ms())
-            elif self._may_wake_without_entry:
+            elif self._may_wake_without_entry:  # an asyncio task spins, or awaits a thread
                 await self._await_thread()
             else:
                 self._raise_if_deadlocked()
@@ -115,7 +121,7 @@ class DryScheduler(LenientScheduler):
         problem = f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}"
         return Failure(problem, is_final=True)
 
-    async def _probe(self) -> Probe:
+    async def _probe(self) -> ProbeResult:
         return await probe(self.run)
 
 
@@ -123,9 +129,10 @@ class DryScheduler(LenientScheduler):
 class _ProbeScheduler(DryScheduler):
     def __init__(self, run: LenientRun) -> None:
         super().__init__(run)
+        # Each claim lowers the number of unclaimed records, and so starts a new count of rounds.
         self._rounds_by_unclaimed_count: Counter[int] = Counter()
         run.skips_added_waits = True
-        run.forecast.probe = Probe()  # the probe itself assumes that every record will be claimed
+        run.forecast.probe = ProbeResult()  # the probe itself assumes that every record will be claimed
         if not run.journal.index.cancelling_at:
             run.journal.index.cancel_requests.clear()  # a pending cancellation would end the probe early
 
@@ -133,13 +140,14 @@ class _ProbeScheduler(DryScheduler):
         """Invent the next round of entries, unless the function seems to loop without claiming anything."""
         unclaimed_count = len(self.replay.unclaimed)
         self._rounds_by_unclaimed_count[unclaimed_count] += 1
-        if self._rounds_by_unclaimed_count[unclaimed_count] > PROBE_ROUNDS:
+        rounds_without_claim = self._rounds_by_unclaimed_count[unclaimed_count]
+        if rounds_without_claim > PROBE_ROUNDS:
             raise RunStopped(UNDECIDED)
         super()._start_actions()
 
-    async def _examine_skipped_record(self, _rank: float, /) -> bool:
-        """Do nothing, since that would start another probe."""
+    async def _probe_or_adopt_sleep(self, _rank: float, /) -> bool:
+        """Do nothing, because a probe must not start another probe."""
         return False
 
     def _refuse_cancellation_in_past(self) -> None:
-        """Do nothing, since the run that has started the probe decides that."""
+        """Do nothing. Only the run that has started the probe may fail for a cancellation at an added wait."""
