@@ -128,7 +128,7 @@ class KvServer:
         self.log = member.storage  # the Raft log
         self.cluster = member.cluster
         self.headers = Headers(self.cluster_id, self.member_id, member.loaded.hard_state.term)
-        self.header = self.headers.encode
+        self.header = self.headers.encode  # returns a response header as bytes; `header_message` as a message
         self.hub = WatchHub(member.store, _watch_limits(config), self.header)
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
@@ -140,7 +140,7 @@ class KvServer:
         self._timer: asyncio.TimerHandle | None = None
         self._background = Background()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        self.leader_calls = self._peer_calls() if make_leader_calls is None else make_leader_calls(self)
+        self.leader_calls = self._make_grpc_leader_calls() if make_leader_calls is None else make_leader_calls(self)
 
         # Each `_make_` method creates a group of components as attributes. Later groups use the earlier ones.
         self._make_membership(member, runtime)
@@ -186,7 +186,10 @@ class KvServer:
         self.auth = Auth(self, config.auth)
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
         self._rollback = RollbackGuard(self, self.peers, self.identity)
+        self._make_batcher(member)
 
+    def _make_batcher(self, member: OpenMember) -> None:
+        config = self.config
         timeout_error = self._leadership.timeout_error
         own = OwnRequests(
             self.member_id, self.identity.boot, config.max_request_bytes, config.request_timeout, timeout_error
@@ -196,7 +199,7 @@ class KvServer:
             term=lambda: self.node.term,
             unapplied=lambda: self.node.last_index - self.store.applied_index,
             stamp=self.clocks.stamp,
-            knows_time=self.clocks.prepare_to_stamp,
+            knows_time=self.clocks.prepare_to_stamp,  # tries to learn the time, and returns whether it is known
             round_trip=lambda: self.node.round_trip,
         )
         linger = BatchLinger(asyncio.get_running_loop().call_later, self._wake_node)
@@ -204,6 +207,7 @@ class KvServer:
 
         has_applied_requests = bool(self.store.seen)
         if member.bootstraps_with_features and not has_applied_requests:
+            # A new cluster's first entry must set its feature level. `_publish` removes this hook afterwards.
             self._batcher.poll_level_request = self.features.first_level.poll_request
         if self.identity.boot > 1:  # a restart, possibly on an older copy of the data directory
             self._batcher.pending_start_check = self._rollback.check_before_first_proposal
@@ -272,8 +276,9 @@ class KvServer:
         self.transport.check_peer = self.peers.rejections.reason_to_reject
         self.transport.on_refused = self.peers.rejections.on_refused
 
-    def _peer_calls(self) -> LeaderCalls:
-        calls = GrpcLeaderCalls(self, self.transport, lambda member: self.peers.urls_of(member))  # noqa: PLW0108 -- made later
+    def _make_grpc_leader_calls(self) -> LeaderCalls:
+        # The lambda is needed because `self.peers` does not exist yet.
+        calls = GrpcLeaderCalls(self, self.transport, lambda member: self.peers.urls_of(member))  # noqa: PLW0108
         self.transport.services.append(calls.register)
         return calls
 
@@ -403,29 +408,31 @@ class KvServer:
         self._spawn(self._watch_node())
         self.auth.start(self._spawn)
         self._spawn(self.leases.run_keep_alives())
-        self._spawn(self.leases.run_time())
+        self._spawn(self.leases.run_time())  # revokes expired leases
 
+        # The members
         self._spawn(self.peers.run())
         self._spawn(self.failure_detector.run())
         self._spawn(self.versions.run())
-        self._spawn(self.features.run_reminders())
+        self._spawn(self.features.remind_to_raise_level())
         self._spawn(self.autopilot.run())
         self._spawn(self.clocks.run())
 
+        # The timers of tasks, and the TTLs of keys
         self._spawn(TaskClock(self, self.tasks, self.clocks.prepare_to_stamp, self.reserve.has_room).run())
         self._spawn(schedule_check.run(self))
         expiry = KeyExpiry(self, self.clocks.prepare_to_stamp)
         self._spawn(expiry.run())
         self._spawn(expiry.run_sweeps())
 
+        # Storage. The log is compacted through the shipper, which keeps unshipped entries.
         self.shipper.start()
-        # The log is compacted through the shipper, which keeps unshipped entries
         self._spawn(self.housekeeper.run_flushes(self.shipper.compact))
         self._spawn(self.housekeeper.run_deletions())
         for job in self.space.all():
-            self._spawn(runner.run(self, job))
-        self._spawn(self.eraser.local.run_rows(self.hub))
-        self._spawn(self.eraser.local.run_files(self.compactor, self.shipper))
+            self._spawn(runner.run(self, job))  # repeats a job that measures or frees space
+        self._spawn(self.eraser.local.run_rows(self.hub))  # removes erased values from the store's rows
+        self._spawn(self.eraser.local.run_files(self.compactor, self.shipper))  # and then from the files
 
     async def hand_over(self) -> None:
         """Prepare to stop: if this member leads, hand leadership to another one that can be reached."""

@@ -2,6 +2,9 @@
 
 A quota applies to a *client*: a user, or a single connection if the caller has no user. IP addresses would not tell
 such callers apart, since many share one behind a proxy. A `Sender` is the call or stream from which the client is read.
+
+A `Client` is the key under which watches and streams are counted. Rate limits, slots and error messages use the
+client's *name* instead, such as `user "ann"`.
 """
 
 from collections import Counter
@@ -62,7 +65,7 @@ class UserQuotas:
         self.rate_limited: Counter[str] = Counter()  # refused calls by user; "" for callers without one
         self._watches = OpenWatches()
         self._streams: Counter[Client] = Counter()  # the number of other open streams
-        self._slots = StreamSlots()
+        self._slots = StreamSlots()  # fixed limits on the streams of each method, which apply even without a quota
 
     def guard(self, rules: Rules) -> None:
         """Enforce stream limits on an RPC server, and attach a rate limiter while any user has a rate limit."""
@@ -83,7 +86,7 @@ class UserQuotas:
             return users[user]
         return None if self._auth.table.is_root(user) else users.get(EVERYONE)
 
-    # Called by the RateLimiter
+    # The interface that the RateLimiter calls: the limit of calls, the limit of messages, and a report of each refusal
 
     def of_calls(self, method: str, sender: Sender) -> Limit | None:
         """Return the limit on the rate of the client's calls, if it has one."""
@@ -146,7 +149,10 @@ class UserQuotas:
         return self._streams[client] + self._watches.count(client)
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
-        """Check the watch quota before a stream adds a watch, and start counting its `watches`. Raises KvError."""
+        """Check the watch quota before a stream adds a watch, and start counting its `watches`. Raises KvError.
+
+        `watches` is the stream's own collection. It identifies the stream, and its length is read at each count.
+        """
         client = self._watches.client_of(watches)
         if client is None or client.user != user:  # the user changes when authentication is switched on or off
             client = Client.of(user, sender)
@@ -180,7 +186,7 @@ class UserQuotas:
 
 
 def client_of(auth: Auth, sender: Sender) -> str:
-    """Return the name under which `Slots` counts a caller's streams: its user, or else its connection."""
+    """Return the name of the caller's client, for services that limit their own calls by client."""
     return _client_name(_user_of(auth, sender), sender)
 
 

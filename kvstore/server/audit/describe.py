@@ -51,12 +51,13 @@ class Description:
 
         kind: the kind of the method, which the request's content may change to "read" or "admin".
         subscriptions: the definitions of the subscriptions, by queue.
-        find_queue: returns the queue of a task, given its id and whether that is exactly the stored id.
+        find_queue: returns the queue of a task, given its id and whether that is exactly the stored id; "" if unknown.
         """
         self._find_queue = find_queue
         self._subscriptions = subscriptions or {}
         self._renderer = Renderer(TEXT_MAX, shows_defaults=kind == "admin")
-        self.kind = kind
+        self._method_kind = kind
+        self.kind = kind  # the request's own kind, once its content is known
         self.fields: dict[str, Any] = {}
         self.accesses: list[Access] = []
 
@@ -82,8 +83,10 @@ class Description:
     def _describe(self, message: Message) -> dict[str, Any]:
         """Return the loggable fields of a message, and add the accesses of it and of its nested messages."""
         fields = self._renderer.render(message)
-        for rendered in self._renderer.take_rendered():
-            self.accesses += accesses_of(rendered.message, self.kind, self._subscriptions)
+        # These are the message and all messages in it. Their dicts are parts of `fields`, so additions show there.
+        rendered_messages = self._renderer.take_rendered()
+        for rendered in rendered_messages:
+            self.accesses += accesses_of(rendered.message, self._method_kind, self._subscriptions)
             if rendered.message.DESCRIPTOR.name in _REQUESTS_WITH_TASK_ID:
                 self._add_queue_of_task(rendered.message, rendered.fields)
         return fields
@@ -93,30 +96,31 @@ class Description:
         queue = "" if self._find_queue is None else self._find_queue(message.id, _has_exact_id(message))
         if queue:
             fields["queue"] = queue
-            self.accesses.append(queue_access(self.kind, queue))
+            self.accesses.append(queue_access(self._method_kind, queue))
         elif message.DESCRIPTOR.name == "SignalRequest":
-            # The run's queue is unknown, but the signal must keep its txn from counting as a read.
-            self.accesses.append(no_key(self.kind))
+            # The run's queue is unknown, but a signal writes. A txn with no writing access would count as a read.
+            self.accesses.append(no_key(self._method_kind))
 
     def _add_worker_accesses(self, registration: Any) -> None:
         """A worker receives the payloads of its queues, and a consumer the values of its subscription's keys."""
-        queues = registration.queues[:MESSAGES_MAX] or ["default"]
+        queues = registration.queues[:MESSAGES_MAX] or ["default"]  # describing more would block the event loop
         for queue in queues:
-            self.accesses.append(queue_access("write", queue))
+            self.accesses.append(queue_access("write", queue))  # claiming a task changes its queue
             self.accesses.append(queue_access("read", queue))
             if queue.startswith(SUBSCRIPTION_QUEUE):
                 self._add_subscription(self._subscriptions.get(queue))
 
     def _add_subscription(self, subscription: Subscription | None) -> None:
+        """Add a read of the subscription's keys, and log which keys those are. None is an unknown subscription."""
         self.accesses += subscribed_keys(subscription)
         if subscription is not None:
-            keys = Subscription(
+            name_and_keys = Subscription(
                 name=subscription.name,
                 key=subscription.key,
                 range_end=subscription.range_end,
                 pattern=subscription.pattern,
             )
-            self.fields.setdefault("subscriptions", []).append(self._describe(keys))
+            self.fields.setdefault("subscriptions", []).append(self._describe(name_and_keys))
 
     # The kind
 
@@ -125,9 +129,9 @@ class Description:
         if not self.is_truncated and self._only_reads(type_name):
             return "read"
         # A task in the backup queue takes a backup, which is an administrative act.
-        if self.kind == "write" and any(access.low == _BACKUP_QUEUE_KEY for access in self.accesses):
+        if self._method_kind == "write" and any(access.low == _BACKUP_QUEUE_KEY for access in self.accesses):
             return "admin"
-        return self.kind
+        return self._method_kind
 
     def _only_reads(self, type_name: str) -> bool:
         if type_name.endswith("TxnRequest"):

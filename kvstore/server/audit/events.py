@@ -1,10 +1,10 @@
 """Collects the audit events of one member, selects them by the rules, and writes them in batches.
 
-    begin       the request arrives, and its event is in `in_flight`
+    begin       the request arrives, and gets an Event, which keeps itself in `in_flight` until it ends
     add_ended   the response is known, and the event waits for the next flush
     flush       each selected event becomes a line of the audit log, which is the file of --audit-log
 
-Administrative events are always selected, and also go to the member's own log.
+Administrative events are always selected, and also go to the member's own log (`member_log`).
 """
 
 import asyncio
@@ -20,8 +20,9 @@ from kvstore.server.audit.describe import Description
 from kvstore.server.audit.event import Event
 from kvstore.server.audit.lines import event_fields, outcome_fields, plain_put_line
 from kvstore.server.audit.policy import MethodPolicy
-from kvstore.server.audit.record import STREAM, record
+from kvstore.server.audit.record import STREAM as CURRENT_AUDIT_LOG
 from kvstore.server.audit.record import log as member_log
+from kvstore.server.audit.record import record as write_to_both_logs
 from kvstore.server.audit.stream import timestamp
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class Events:
 
     def __init__(self, server: "KvServer") -> None:
         self.server = server
-        self.audit_log = STREAM.get()  # None without --audit-log
+        self.audit_log = CURRENT_AUDIT_LOG.get()  # None without --audit-log
         self.in_flight: set[Event] = set()
         self._ended: list[Event] = []
 
@@ -70,13 +71,13 @@ class Events:
 
     def end_as_refused(self, event: Event) -> None:
         """Count an unloggable event, and end it without a line."""
-        assert self.audit_log is not None
+        assert self.audit_log is not None  # only a failing audit log makes an event unloggable
         self.audit_log.refused += 1
         event.end(CANNOT_AUDIT, is_logged=False)
 
     def log_start(self, event: Event) -> None:
         """Log at once that a streamed response has started."""
-        line = self._route(event, event.describe(), {"outcome": "started"})
+        line = self._log_or_format(event, event.describe(), {"outcome": "started"})
         if line is not None and self.audit_log is not None:
             self.audit_log.add([line])
 
@@ -99,7 +100,7 @@ class Events:
         failures = 0
         for event in ended:
             try:
-                line = self._route_ended(event)
+                line = self._log_or_format_ended(event)
             except Exception:  # a bug here must not keep the responses of other requests from being sent
                 log.exception("could not describe a request for the audit log")
                 failures += 1
@@ -111,13 +112,13 @@ class Events:
             self.audit_log.dropped += failures
             self.audit_log.add(lines)
 
-    # Selecting and routing
+    # Selecting and formatting
 
-    def _route_ended(self, event: Event) -> str | None:
-        """Like `_route`, but successful puts are spared the cost of a description."""
+    def _log_or_format_ended(self, event: Event) -> str | None:
+        """Like `_log_or_format`, but successful puts are spared the cost of a description."""
         has_succeeded = event.error is None
         if has_succeeded and event.policy.logs_every_put:
-            assert self.audit_log is not None
+            assert self.audit_log is not None  # `logs_every_put` comes from the rules of an audit log
             line = plain_put_line(event, self.audit_log.member)
             if line is not None:
                 return line
@@ -125,20 +126,23 @@ class Events:
             return None  # each of its puts is an event of its own
 
         description = event.describe()
-        return self._route(event, description, outcome_fields(event, description))
+        return self._log_or_format(event, description, outcome_fields(event, description))
 
-    def _route(self, event: Event, description: Description, outcome: dict[str, Any]) -> str | None:
-        """Return the line that the caller must add to the audit log, if any."""
+    def _log_or_format(self, event: Event, description: Description, outcome: dict[str, Any]) -> str | None:
+        """Log an administrative event at once. Format any other selected event as a line for the caller to add.
+
+        Returns None if the caller has nothing to add.
+        """
         action = event.policy.action
         if description.kind == "admin":
-            record(action, **event_fields(event, description, outcome))
-            return None  # `record` has written to both logs already
+            write_to_both_logs(action, **event_fields(event, description, outcome))
+            return None
 
         is_denied = outcome["outcome"] == "denied"
         if not self._matches_rules(event, description, is_denied=is_denied):
             return None
 
-        assert self.audit_log is not None
+        assert self.audit_log is not None  # without an audit log, no rule matches
         fields = {"kind": description.kind, "action": action, **event_fields(event, description, outcome)}
         # Logins are served even while the audit log fails, so that root can get in.
         if description.kind == "login" and self.audit_log.is_refusing:

@@ -45,14 +45,15 @@ class AuditStream:
         self.member = member
         self.written = 0  # lines
         self.dropped = 0  # lines
-        self.refused = 0  # requests
-        self.marker: Path | None = None  # a file that is deleted once the stream has been closed without a loss
+        self.refused = 0  # requests that were refused because they could not be logged; events.py counts them
+        # A file that record.py creates and sets here. It is deleted once the stream has been closed without a loss.
+        self.marker: Path | None = None
 
-        self._error = ""  # why the last write failed
-        self._chunks: deque[bytes] = deque()
+        self._error = ""  # why the last write failed, or "" if it succeeded
+        self._chunks: deque[bytes] = deque()  # the buffer; a chunk has the lines of one call of `_queue`
         # Each of the two byte counts is changed by only one thread, so they need no lock.
         self._added_bytes = self._written_bytes = 0
-        self._offset = 0  # how much of the first chunk has been written
+        self._chunk_offset = 0  # how much of the first chunk has been written
         # How many of the dropped lines have been reported in AuditDropped events.
         self._reported_drops = 0
 
@@ -74,7 +75,8 @@ class AuditStream:
 
         The other half of the buffer is reserved for the events of requests that are already in flight.
         """
-        return bool(self._error) or self._added_bytes - self._written_bytes > BUFFER_BYTES // 2
+        buffered_bytes = self._added_bytes - self._written_bytes
+        return bool(self._error) or buffered_bytes > BUFFER_BYTES // 2
 
     @property
     def is_refusing(self) -> bool:
@@ -86,20 +88,23 @@ class AuditStream:
 
     def add(self, lines: list[str]) -> None:
         """Queue lines for writing. Call it regularly, even without lines, so that it can report those it dropped."""
-        unreported_drops = self.dropped - self._reported_drops
-        if unreported_drops and not self.is_failing:
-            self._reported_drops = self.dropped
-            log.error("the audit stream has dropped events", count=unreported_drops)
-            self._queue(
-                [self.line(timestamp(), {"kind": "admin", "action": "AuditDropped", "count": unreported_drops})]
-            )
+        was_dropping = self.dropped != self._reported_drops
+        if was_dropping and not self.is_failing:
+            self._report_drops()
 
-        if self._added_bytes - self._written_bytes < BUFFER_BYTES:
+        buffered_bytes = self._added_bytes - self._written_bytes
+        if buffered_bytes < BUFFER_BYTES:
             self._queue(lines)
         elif lines:
-            if not unreported_drops:  # log only the first drop of a series
+            if not was_dropping:  # log only the first drop of a series
                 log.error("the audit stream is dropping events", reason=self._error or "its reader is too slow")
             self.dropped += len(lines)
+
+    def _report_drops(self) -> None:
+        count = self.dropped - self._reported_drops
+        self._reported_drops = self.dropped
+        log.error("the audit stream has dropped events", count=count)
+        self._queue([self.line(timestamp(), {"kind": "admin", "action": "AuditDropped", "count": count})])
 
     def _queue(self, lines: list[str]) -> None:
         if lines:
@@ -128,7 +133,7 @@ class AuditStream:
             is_last = self._is_closing  # read before writing, so that all lines from before `close` are written
             try:
                 while self._chunks:
-                    self._write(self._chunks[0])
+                    self._write_first_chunk()
             except OSError as error:
                 if not self._error:
                     log.error("cannot write the audit stream", reason=error.strerror)
@@ -146,15 +151,18 @@ class AuditStream:
                 self.marker.unlink()
         os.close(self._file)
 
-    def _write(self, chunk: bytes) -> None:
+    def _write_first_chunk(self) -> None:
+        """Write the rest of the oldest chunk, and remove it from the buffer. Raises OSError."""
+        chunk = self._chunks[0]
         if self._needs_opening():
             self._open()
-            self._offset = chunk.rfind(b"\n", 0, self._offset) + 1  # repeat a line that the old file has only in part
-        while self._offset < len(chunk):
-            self._offset += os.write(self._file, memoryview(chunk)[self._offset :])
+            # Repeat a line that the old file has only in part.
+            self._chunk_offset = chunk.rfind(b"\n", 0, self._chunk_offset) + 1
+        while self._chunk_offset < len(chunk):
+            self._chunk_offset += os.write(self._file, memoryview(chunk)[self._chunk_offset :])
 
         self._chunks.popleft()
-        self._offset = 0
+        self._chunk_offset = 0
         self._error = ""
         self._written_bytes += len(chunk)
         self.written += chunk.count(b"\n")
@@ -175,8 +183,8 @@ class AuditStream:
         if str(path) == _STDOUT_PATH:
             self._file = os.dup(_STDOUT_DESCRIPTOR)
             return
-        # Without O_NONBLOCK, opening a named pipe would wait for its reader.
         old = self._file
+        # Without O_NONBLOCK, opening a named pipe would wait for its reader.
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
         if old != _NOT_OPEN:
             os.close(old)

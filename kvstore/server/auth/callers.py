@@ -4,6 +4,11 @@ simple      "RANDOM.INDEX", issued through the log; a member knows it once it ha
 JWT         signed by a member; replaces simple tokens with --auth-token=jwt
 OIDC        signed by an outside issuer
 delegated   stands for a caller in the calls that this member makes on that caller's behalf
+
+A `Login` remembers who opened a stream or a long call, so that it can go on after a member's token has expired.
+
+A simple token expires after a time without use, for which it needs this member's monotonic clock and the time of the
+last log entry. JWT and OIDC tokens name a date, which is compared with the time that the voters agree on.
 """
 
 import asyncio
@@ -36,6 +41,8 @@ _NS_PER_SECOND: Final = 1e9
 
 @final
 class Callers:
+    """Tells who is calling. It also waits for tokens that are too new for this member, and ends expired logins."""
+
     def __init__(
         self,
         replica: Replica,
@@ -50,6 +57,7 @@ class Callers:
         self._jwt_keys = jwt_keys  # None if this member issues simple tokens
         self._issuers = issuers  # None without OIDC
         self._by_certificate = by_certificate
+        # Both dictionaries are weak: an item disappears when the call or stream that owns its Login drops it.
         self._delegated: WeakValueDictionary[str, Login] = WeakValueDictionary()  # the logins from `delegate`, by token
         self._oidc_logins: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
         self._waiting_calls = 0  # how many calls are in `wait_for_token`
@@ -122,7 +130,9 @@ class Callers:
         """
         if not _token_of(caller):
             return None
-        token = f"{tokens.draw()}.{self._issuing_index(caller)}"
+        random_part = tokens.draw()
+        # With the same index, a call with the new token waits for the same log entry as the caller's own would.
+        token = f"{random_part}.{self._issuing_index(caller)}"
         login = Login(self, caller)
         self._delegated[token] = login
         return token, login
@@ -139,7 +149,8 @@ class Callers:
         if self._issuers is None:
             return ""
         token = _token_of(caller)
-        verdict = self._issuers.of(token).tokens.verdict(token)
+        issuer = self._issuers.of(token)
+        verdict = issuer.tokens.verdict(token)  # the signed claims, unless the token could not be verified
         if verdict is None or isinstance(verdict, KvError):
             return ""
         return verdict.user
@@ -150,15 +161,18 @@ class Callers:
         Letting a token expire is an issuer's only way to revoke access.
         """
         token = _token_of(caller)
-        parent = self._delegated.get(token)
-        verified = self._verify_oidc_token(token) if parent is None else self._oidc_logins.get(parent)
+        delegating_login = self._delegated.get(token)
+        if delegating_login is None:
+            verified = self._verify_oidc_token(token)
+        else:  # a delegated token inherits the expiry of the token that it stands for
+            verified = self._oidc_logins.get(delegating_login)
         if verified is not None:
             self._oidc_logins[login] = verified
 
     def end_expired_logins(self) -> bool:
         """End the logins whose OIDC tokens are no longer valid, and return whether there were any."""
         issuers = self._issuers
-        assert issuers is not None
+        assert issuers is not None  # this is called only with OIDC
         now = self._replica.agreed_time() / _NS_PER_SECOND
         ended = [login for login, token in self._oidc_logins.items() if not issuers.is_valid(token, now)]
         for login in ended:
@@ -178,7 +192,7 @@ class Callers:
         return self._issuing_index(caller) > self._store.applied_index
 
     def _issuing_index(self, caller: Caller) -> int:
-        """Return the log index that this member must apply to know the caller's simple token, or 0."""
+        """Return the log index that this member must apply to know the caller's simple token; 0 for other tokens."""
         if self._jwt_keys is not None:
             return 0
         parts = tokens.split(_token_of(caller))
@@ -195,7 +209,7 @@ class Callers:
         try:
             token = _token_of(caller)
             if self._issuers is not None and self._issuers.of(token).lacks_key(token):
-                await self._issuers.of(token).refreshed()
+                await self._issuers.of(token).refreshed()  # the issuer may have published a new signing key
                 return
             async with asyncio.timeout(TOKEN_WAIT_SECONDS):
                 await self._replica.node.wait_applied(self._issuing_index(caller))

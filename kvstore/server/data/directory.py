@@ -5,7 +5,8 @@
 3. Write the member's identity with the next boot number (identity.py).
 4. Open the log and the store (log_and_store.py). A corrupt store may first be repaired from the peers (repair.py).
 
-Every refusal to start is a BootstrapError with a one-line message that says what to do.
+To *bootstrap* is to create a new cluster. Two names use the word more widely: `Identity.bootstrapped` says that the
+directory is fully initialised, also after a join, and every refusal to start is a BootstrapError that says what to do.
 """
 
 import os
@@ -170,11 +171,13 @@ async def _find_cluster(
             agreed_config = await agree_on_members(config, channel_factory, server_factory)
             if agreed_config is not None:  # otherwise there is a cluster already, which this member joins
                 return _Start(agreed_config, stored, is_bootstrapping=True)
-        return _Start(config, stored, joining=await join(config, channel_factory, server_factory))
+        joining = await join(config, channel_factory, server_factory)  # the cluster adds this member on its request
+        return _Start(config, stored, joining=joining)
 
     if config.initial_cluster_state == "existing":
         check_empty(config.data_dir)
-        return _Start(config, stored, joining=await ask_to_join(config, channel_factory))
+        joining = await ask_to_join(config, channel_factory)  # etcd's way: an operator has already added this member
+        return _Start(config, stored, joining=joining)
     return _Start(config, stored, is_bootstrapping=True)
 
 
@@ -182,29 +185,29 @@ async def _find_cluster(
 
 
 def _record_start(start: _Start, new_instance: Callable[[], int]) -> Identity:
-    """Write and return the identity for this start, and update the marker files.
-
-    The markers need no fsync of their own, because each write of member.json fsyncs the directory.
-    """
+    """Write and return the identity for this start, and update the marker files."""
     path = start.config.data_dir
+    # This marker tells the next start that this one was forced. `write_identity` fsyncs the directory for it.
     if start.config.force_new_cluster:
         (path / FORCED_FILE).touch()
     else:
         (path / FORCED_FILE).unlink(missing_ok=True)
 
-    previous = _identity_before(start, new_instance)
+    previous = _stored_or_new_identity(start, new_instance)
     failpoints.fail("startBeforeIdentity")
     has_joined = previous.joined or start.joining is not None
     identity = replace(previous, boot=previous.boot + 1, joined=has_joined)
     write_identity(path, identity)
 
     if start.is_bootstrapping:
+        # This marker lets the cluster's first entry set the feature level. It becomes durable with the next write of
+        # member.json, which declares the directory initialised.
         (path / FEATURES_FILE).touch()
     return identity
 
 
-def _identity_before(start: _Start, new_instance: Callable[[], int]) -> Identity:
-    """Return the stored identity, or a new one. The ids are not final until the directory is bootstrapped."""
+def _stored_or_new_identity(start: _Start, new_instance: Callable[[], int]) -> Identity:
+    """Return the stored identity, or a new one. The ids are not final until the directory is initialised."""
     config = start.config
     if start.joining is None:
         own_id = next(member.id for member in start.first_members if member.name == config.name)
@@ -216,7 +219,7 @@ def _identity_before(start: _Start, new_instance: Callable[[], int]) -> Identity
     if start.stored is None:
         check_empty(config.data_dir)
         return new_identity(config, own_cluster_id, own_id, new_instance())
-    if not start.stored.bootstrapped:
+    if not start.stored.bootstrapped:  # the first start was interrupted, and the settings may have changed since
         return replace(start.stored, cluster_id=own_cluster_id, member_id=own_id, name=config.name)
     return start.stored
 
@@ -234,7 +237,8 @@ async def _open_healthy(config: ServerConfig, opener: Opener, channel_factory: C
     identity = PeerIdentity(opener.identity.cluster_id, opener.identity.member_id, opener.identity.instance)
     repair = Repair(config=config, identity=identity, options=opener.store_options, channel_factory=channel_factory)
     if config.repair_from_peers:
-        allow_repair(config.data_dir)  # an earlier process may only have recorded the corruption
+        # If an earlier process found corruption but was not allowed to repair it, mark it for repair now.
+        allow_repair(config.data_dir)
     if is_marked_corrupt(config.data_dir):
         await repair.run()
 
@@ -247,6 +251,8 @@ async def _open_healthy(config: ServerConfig, opener: Opener, channel_factory: C
             raise StoreCorrupt(f"{error}. The repair needs other members in --join or --initial-cluster") from error
         # The corrupt store cannot list the members, so the repair finds them through the settings.
         mark_corrupt(config.data_dir, str(error), members=[])
+
+    # The store has turned out to be corrupt, so repair it and try once more.
     await repair.run()
     return await opener.open()
 

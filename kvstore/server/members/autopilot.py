@@ -4,6 +4,10 @@
     a voter that has long been unreachable, if there is such a learner -> becomes a learner and is replaced by it
     a voter beyond the target number ----------------------------------> becomes a learner, and can be promoted again
 
+A voter that does not respond to the leader is *disconnected*, which is enough to hold up other changes. To be replaced
+or demoted, it must be *unreachable*: according to gossip (failure_detector.py), no other member reaches it either. The
+duration counts from this leader's own observations: it restarts with a new leader, and after the leader was suspended.
+
 A learner keeps up if, at each poll, it has everything that was in the leader's log at the previous poll. So it may be a
 second behind, whatever the write rate. If several learners keep up, the one whose zone has the fewest voters comes
 first.
@@ -18,10 +22,6 @@ most voters. The leader is never demoted, nor is a member that would refuse its 
 
 Replacements can move all votes out of a zone. When the zone returns, one of its learners is promoted, so that there is
 briefly one voter too many, and then a voter of the zone with the most voters is demoted.
-
-A voter that does not respond to the leader is *disconnected*, which is enough to hold up other changes. To be replaced
-or demoted, it must be *unreachable*: according to gossip (failure_detector.py), no other member reaches it either. The
-duration counts from this leader's own observations: it restarts with a new leader, and after the leader was suspended.
 """
 
 from collections.abc import Iterable
@@ -87,11 +87,10 @@ class Autopilot:
         learners = [member for member in members if member.is_learner]
         voters = [member for member in members if not member.is_learner]
         disconnected = _disconnected(voters)
-        surplus = _describe_surplus(voters, target)  # empty unless there are too many voters
 
-        plans = [self._plan_disconnected(now, voter, surplus) for voter in disconnected]
-        if surplus and not disconnected:
-            plans.append(self._plan_surplus(now, voters, surplus))
+        plans = [self._plan_disconnected(now, voter, voters, target) for voter in disconnected]
+        if _has_surplus(voters, target) and not disconnected:
+            plans.append(self._plan_surplus(now, voters, target))
         learners.sort(key=lambda learner: self._voters_in_zone(now, learner, voters))
         plans += [self._plan_learner(now, last_index, learner, voters, target) for learner in learners]
         return _one_at_a_time(plans)
@@ -128,36 +127,37 @@ class Autopilot:
             return False
         return now - self._unreachable_since.get(voter.id, now) >= self._replace_after
 
-    def _plan_disconnected(self, now: float, voter: ObservedMember, surplus: str) -> Plan:
-        """Return the plan for a voter that does not respond.
-
-        `surplus` is the text from `_describe_surplus`, which is empty unless there are too many voters.
-        """
+    def _plan_disconnected(self, now: float, voter: ObservedMember, voters: list[ObservedMember], target: int) -> Plan:
+        """Demote a voter that has long been unreachable if there are too many. Otherwise say why it stays."""
         if voter.is_reached_by_any:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
 
         seconds = now - self._unreachable_since[voter.id]
         seconds_left = self._replace_after - seconds
+        has_surplus = _has_surplus(voters, target)
+        surplus_text = _describe_surplus(voters, target)
+        if self._replace_after and has_surplus and seconds_left <= 0:
+            text = f"becomes a learner: it has been unreachable for {seconds:.0f} s, and {surplus_text}"
+            return Plan(member=voter.id, demote=True, text=text)
+
         if not self._replace_after:  # automatic replacement is off
             text = "stays a voter"
-        elif surplus and seconds_left > 0:
-            text = f"stays a voter for {seconds_left:.0f} s, then becomes a learner, as {surplus}"
-        elif surplus:
-            text = f"becomes a learner: it has been unreachable for {seconds:.0f} s, and {surplus}"
-            return Plan(member=voter.id, demote=True, text=text)
+        elif has_surplus:
+            text = f"stays a voter for {seconds_left:.0f} s, then becomes a learner, as {surplus_text}"
         elif seconds_left > 0:
             text = f"stays a voter for {seconds_left:.0f} s, then a learner that keeps up can take its vote"
         else:
             text = "stays a voter until a learner that keeps up can take its vote"
         return Plan(member=voter.id, text=text + _what_to_do(voter))
 
-    def _plan_surplus(self, now: float, voters: list[ObservedMember], surplus: str) -> Plan:
-        """Choose the voter to demote when there are too many and all are reachable."""
+    def _plan_surplus(self, now: float, voters: list[ObservedMember], target: int) -> Plan:
+        """Choose the voter to demote when there are too many and all are connected."""
+        surplus_text = _describe_surplus(voters, target)
         followers = [voter for voter in voters if not voter.leads]
         candidates = [voter for voter in followers if voter.serves_as_learner]
         if not candidates:
             text = (
-                f"stays a voter, although {surplus}: as a learner it would refuse its clients; start it with "
+                f"stays a voter, although {surplus_text}: as a learner it would refuse its clients; start it with "
                 f"--learner-forwards, or `kvctl member remove {followers[0].id:x}`"
             )
             return Plan(member=followers[0].id, text=text)
@@ -174,10 +174,10 @@ class Autopilot:
         remaining = [voter for voter in voters if voter.id != chosen.id]
         unsteady = [voter for voter in remaining if now - self.keeping_up_since.get(voter.id, now) < STEADY_SECONDS]
         if unsteady:
-            text = f"becomes a learner when {_names(unsteady)} can be relied on, as {surplus}"
+            text = f"becomes a learner when {_names(unsteady)} can be relied on, as {surplus_text}"
             return Plan(member=chosen.id, text=text)
 
-        text = f"becomes a learner: {surplus}"
+        text = f"becomes a learner: {surplus_text}"
         if chosen.zone:
             text += f"; zone {chosen.zone} has {zones.count(chosen.zone)} of them"
         return Plan(member=chosen.id, demote=True, text=text)
@@ -191,7 +191,7 @@ class Autopilot:
 
         zone_note = _describe_zone(learner.zone, self._voters_in_zone(now, learner, voters))
         replaceable = [voter for voter in _disconnected(voters) if self._is_due_for_replacement(now, voter)]
-        if replaceable and not _describe_surplus(voters, target):
+        if replaceable and not _has_surplus(voters, target):
             replaced = replaceable[0]
             seconds = now - self._unreachable_since[replaced.id]
             text = f"takes the vote of {replaced.name}, which has been unreachable for {seconds:.0f} s{zone_note}"
@@ -229,6 +229,7 @@ class Autopilot:
         disconnected = _disconnected(voters)
         if not disconnected:
             return ""
+        # To the operator, a disconnected voter is simply unreachable.
         verb = "are" if len(disconnected) > 1 else "is"
         return f"stays a learner while {_names(disconnected)} {verb} unreachable"
 
@@ -259,11 +260,12 @@ def _postponed(plan: Plan) -> Plan:
     return Plan(member=plan.member, text=f"becomes a {role} after the others")
 
 
+def _has_surplus(voters: list[ObservedMember], target: int) -> bool:
+    return target != 0 and len(voters) > target
+
+
 def _describe_surplus(voters: list[ObservedMember], target: int) -> str:
-    """Return a text that says that there are too many voters, or "" if there are not."""
-    if target and len(voters) > target:
-        return f"there are {len(voters)} voters, and {target} are wanted"
-    return ""
+    return f"there are {len(voters)} voters, and {target} are wanted"
 
 
 def _describe_zone(zone: str, voters: int) -> str:

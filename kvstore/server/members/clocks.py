@@ -39,6 +39,7 @@ TICK_SECONDS: Final = 0.25
 STARTING_TICK_SECONDS: Final = 0.05  # replaces TICK_SECONDS until this member knows the time
 READ_INTERVAL_SECONDS: Final = 2.0  # the time between two readings of a voter's clock
 START_SECONDS: Final = 2.0
+_NOT_LEADING: Final = 0  # in place of the term in which this member leads
 BEHIND_NS: Final = 60 * NS_PER_SECOND  # a clock that is this far behind the last entry's time is evidently wrong
 
 NO_AGREEMENT: Final = KvError(
@@ -49,6 +50,11 @@ NO_AGREEMENT: Final = KvError(
 
 @final
 class Clocks:
+    """Estimates the three times, and keeps the log time close to the voters' wall clocks.
+
+    The log time has three estimates: `stamp` for a new entry, `expiry_time` for TTLs, and `log_time` for the rest.
+    """
+
     def __init__(
         self, replica: Replica, calls: LeaderCalls, peers: Peers, features: FeatureGate, monotonic: Nanoseconds
     ) -> None:
@@ -58,6 +64,7 @@ class Clocks:
         self._entry_clock = EntryClock(monotonic)  # runs on from the time of the last entry, and gives the log time
         self._wall_clocks = WallClocks(replica, calls, monotonic)
         self._warnings = ClockWarnings(peers)
+        # Passed as `shift`, this converts the readings and bounds of the wall clocks to log time.
         self._correction = 0  # how far operators have set the time back: the log time minus the cluster time
 
         self._knows_time = False  # whether this member has learnt the time since it started
@@ -127,7 +134,7 @@ class Clocks:
     # The leader's first entry
 
     def prepare_to_stamp(self) -> bool:
-        """Return whether this leader knows the time well enough to create an entry. In a new term, try to learn it."""
+        """Try to learn the time if this leader's term is new. Return whether it may now create an entry."""
         if self._prepared_term != self._replica.node.term and self._is_established_leader():
             self._prepare_term()
         return self._knows_time
@@ -140,33 +147,33 @@ class Clocks:
         self.refresh()
         self._steer_entry_clock()
         if not self._knows_time and not self.is_agreed:
-            clocks = self._wall_clocks.of_voters(shift=self._correction)
-            if self._must_wait_for_more(clocks):
+            readings = self._wall_clocks.of_voters(shift=self._correction)
+            if self._start_or_continue_waiting(readings):
                 return
-            self._start_without_agreement(clocks)
+            self._start_without_agreement(readings)
         self._knows_time = True
         self._prepared_term = self._replica.node.term
 
-    def _must_wait_for_more(self, clocks: list[int]) -> bool:
-        """Whether a voter's clock is still unread. The wait ends START_SECONDS after the first call."""
+    def _start_or_continue_waiting(self, readings: list[int]) -> bool:
+        """Return whether to wait for a voter's unread clock. The first call starts a timeout of START_SECONDS."""
         now = self._replica.now()
         if self._waiting_since is None:
             self._waiting_since = now
-        are_all_read = len(clocks) >= len(self._wall_clocks.voters)
+        are_all_read = len(readings) >= len(self._wall_clocks.voters)
         return not are_all_read and now < self._waiting_since + START_SECONDS
 
-    def _start_without_agreement(self, clocks: list[int]) -> None:
+    def _start_without_agreement(self, readings: list[int]) -> None:
         voter_count = len(self._wall_clocks.voters)
-        log.warning("no majority confirms the time", clocks=len(clocks), voters=voter_count)
-        has_majority = len(clocks) > voter_count // 2
+        log.warning("no majority confirms the time", clocks=len(readings), voters=voter_count)
+        has_majority = len(readings) > voter_count // 2
         is_new_cluster = not self._replica.store.last_entry_time  # so there is no entry to continue from
         if has_majority or is_new_cluster:
-            self._entry_clock.advance_to(self._earliest_plausible(clocks))
+            self._entry_clock.advance_to(self._earliest_plausible(readings))
 
-    def _earliest_plausible(self, clocks: list[int]) -> int:
+    def _earliest_plausible(self, readings: list[int]) -> int:
         """The earliest clock is the safe one to start from, since the log time can jump forward but never back."""
         last_entry_time = self._replica.store.last_entry_time
-        plausible = [clock for clock in clocks if clock >= last_entry_time - BEHIND_NS]
+        plausible = [reading for reading in readings if reading >= last_entry_time - BEHIND_NS]
         return min(plausible, default=last_entry_time)
 
     # Following the wall clocks
@@ -201,7 +208,7 @@ class Clocks:
         bounds = self._wall_clocks.bounds(shift=self._correction)
         if bounds is not None:
             # A leader may also jump forward early in its term. Other members pass no term, and adjust only gradually.
-            led_term = self._replica.node.term if self._is_established_leader() else 0
+            led_term = self._replica.node.term if self._is_established_leader() else _NOT_LEADING
             self._entry_clock.steer(bounds, led_term)
 
     # For operators

@@ -7,8 +7,13 @@ until a request needs a higher one. It then moves to the newest level, unless a 
     await gate.require_level("erasing history", LEVEL_DELIVERY)   # raises the cluster's level if it is lower
     await gate.require(TASKS)                                     # for the features that are older than levels
 
-Such an older feature is enabled at the newest level, if the store's format shows that it has been used, or if all
-members report support for it.
+Such an older feature is enabled in any of three cases:
+
+- The cluster is at the newest level.
+- The store's format shows that the feature has been used.
+- All members report that they support it.
+
+Another request may raise the level during any `await`, which is why the level is tested again after each.
 """
 
 import asyncio
@@ -67,6 +72,8 @@ VOTER_TARGET: Final = Feature(
 
 @final
 class FeatureGate:
+    """Requests pass this gate before they are proposed. `has_level` is true once it has nothing left to refuse."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, published: asyncio.Event) -> None:
         """published: set once this member has applied an entry that was proposed after it started."""
         self._replica = replica
@@ -78,7 +85,8 @@ class FeatureGate:
         self._poll_at = 0.0  # when `poll` may query the members again
 
         self.first_level = FirstLevel(replica, calls, peers, self._background)  # chooses the level of a new cluster
-        # Below the newest level, all proposals pass `hold_back`, which delays those that need a higher one.
+        # Below the newest level, all proposals pass `hold_back`, which delays those that need a higher one
+        # while the level is raised. (The flag --hold-feature-level is something else: it forbids raising the level.)
         level_filter = LevelFilter(replica, self._background, catch_up=self.catch_up, raise_level=self.require_level)
         self.hold_back = level_filter.pass_or_delay
 
@@ -145,7 +153,7 @@ class FeatureGate:
     # Raising the level
 
     async def require_level(self, name: str, level: int = schema.LEVEL_NEWEST, user: str = "") -> None:
-        """If the cluster's feature level is below `level`, raise it to the newest level. Raises KvError on failure.
+        """If the cluster's feature level is below `level`, move it to the newest level. Fails with KvError.
 
         The caller must have checked that `user` may do what needs the level.
         """
@@ -162,12 +170,13 @@ class FeatureGate:
             log.info("raised the feature level", feature_level=schema.LEVEL_NEWEST, user=user, needed_for=name)
 
     async def check_raising(self, name: str) -> None:
-        """Raise KvError unless the cluster has the newest level or can be raised to it.
+        """Fail with KvError unless the cluster has the newest level or may move to it.
 
         `name` names the feature that needs the level, for the error message.
 
         The result is never cached, because a member may be rolled back as long as the level has not been raised.
         """
+        # The members are asked about the newest level in the same way as about a single feature.
         feature = Feature(name, supports_newest_level, raises_level=True)
         await self.catch_up()
         if self._replica.config.hold_feature_level and not self.has_level:
@@ -177,11 +186,15 @@ class FeatureGate:
         await self._check_members(feature)
         if self.has_level:
             return  # another request has raised the level meanwhile
+        self._refuse_unstarted_members(feature, started)
+
+    def _refuse_unstarted_members(self, feature: Feature, started: list[int]) -> None:
+        """A member that has never started may turn out to run an older release."""
         for member in self._peers.table():
             if member.id not in started:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{member.id:x} has not started yet")
 
-    async def run_reminders(self) -> None:
+    async def remind_to_raise_level(self) -> None:
         """While this member leads, remind the operator to raise the level once all members have been upgraded."""
         while not self.has_level:
             await asyncio.sleep(CHECK_SECONDS)
@@ -221,7 +234,7 @@ class FeatureGate:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
             if not feature.is_supported_by(view):
                 raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
-            if feature.raises_level and view.held_level:
+            if feature.raises_level and view.held_level:  # that member has --hold-feature-level
                 raise _hold_refusal(feature, name)
 
     def _started_members(self) -> list[int]:

@@ -1,11 +1,14 @@
 """The RPCs between members other than Raft messages: the service kvstore.v1.Leader on the peer port.
 
-Some things only the leader knows or may do: the remaining TTL of a lease, whether a learner has caught up, changing the
-membership. A follower forwards such a request to the leader and relays the response.
+Despite the service's name, every member serves most of them. But some things only the leader knows or may do, such as
+the remaining TTL of a lease or a membership change. A follower forwards such a request and relays the response.
 
-    service -> LeaderCalls.call -> ask(leader) ~~ network ~~> answer(asker) -> methods[name] -> bytes
+    LeaderCalls.call     calls whichever member leads
+    LeaderCalls.ask      calls one member, by its id; `query` also decodes the response
+    ask_peer             calls a URL, for a process that is not a member yet; `ask_members` does so for MEMBERS
+    LeaderCalls.answer   serves any of these calls, with the handler in `methods`
 
-Requests and responses are bytes here; the component that registers a method knows its messages. A KvError that the
+Requests and responses are bytes here; the component that registers a handler knows its messages. A KvError that the
 leader raises reaches the follower's client with the same code and text.
 
 A member that is not the leader refuses before it does anything, so `call` may retry once if another leader is known by
@@ -146,12 +149,14 @@ class MemberChannels:
         self._channel_factory = channel_factory
         self._urls_of = urls_of
         self._channels: dict[int, tuple[str, Any]] = {}  # by member: URL and channel
-        self._waiting: Counter[int] = Counter()  # the number of calls in flight, by member
+        self._in_flight: Counter[int] = Counter()  # the number of calls in flight, by member
 
     async def ask(self, member: int, method: str, request: bytes, timeout: float) -> bytes:
         """Implements LeaderCalls.ask."""
         own = self._identity
-        identity = (FORMAT, own.cluster_id, own.node_id, member, own.instance)
+        sender = own.node_id
+        receiver = member
+        identity = (FORMAT, own.cluster_id, sender, receiver, own.instance)  # in the order of METADATA_KEYS
         metadata = [(key, f"{value:x}") for key, value in zip(METADATA_KEYS, identity, strict=True)]
 
         await self._close_removed()
@@ -160,24 +165,24 @@ class MemberChannels:
             raise TIMEOUT_CONNECTION_LOST.fresh()
         url = urls[0]
         connected_url, channel = self._channels.get(member, (None, None))
-        if connected_url != url:
+        if connected_url != url:  # this is the first call, or the member has moved
             if channel is not None:
                 await channel.close()
             channel = self._channel_factory(url, CHANNEL_OPTIONS)
             self._channels[member] = (url, channel)
 
-        self._waiting[member] += 1
+        self._in_flight[member] += 1
         try:
             return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, metadata)
         finally:
-            self._waiting[member] -= 1
+            self._in_flight[member] -= 1
 
     async def _close_removed(self) -> None:
         """Close the channels to removed members, once they have no call in flight.
 
         A removed leader still responds to the request that removed it, so its channel must stay open until then.
         """
-        idle = [member for member in self._channels if not self._waiting[member]]
+        idle = [member for member in self._channels if not self._in_flight[member]]
         removed = [member for member in idle if not self._urls_of(member)]
         channels = [self._channels.pop(member) for member in removed]
         for _, channel in channels:
@@ -211,9 +216,9 @@ class GrpcLeaderCalls(LeaderCalls):
 
     def register(self, server: Any) -> None:
         """Serve these calls on the peers' port, as one of GrpcTransport's `services`."""
-        peer_calls.serve(server, SERVICE, METHODS, self._answer)
+        peer_calls.serve(server, SERVICE, METHODS, self._check_sender_and_answer)
 
-    async def _answer(self, method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
+    async def _check_sender_and_answer(self, method: str, request: bytes, metadata: peer_calls.Metadata) -> bytes:
         reason = self._refusal(method, metadata)
         if reason is not None:
             raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {reason}")

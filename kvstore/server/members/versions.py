@@ -6,8 +6,9 @@ Nothing is decided while a member is unreachable, because its version is unknown
 changes to the target at once, so that older members can read what is written from then on. The downgrade is complete
 when all members run the target version (as in etcd 3.6). Features that etcd lacks are gated in features.py.
 
-A member does not start if the cluster version is above its own. So that an upgrade can be rolled back, a cluster goes
-beyond ROLLBACK_VERSION only if it is created at NO_ROLLBACK_LEVEL or above, or if an operator asks for it.
+A member does not start if the cluster version is above its own. So a cluster that is upgraded from builds that report
+3.6 stays at 3.6, and can be rolled back, until an operator asks for more. Only a new cluster, whose feature level rules
+those builds out anyway, begins at this build's version.
 """
 
 import asyncio
@@ -66,7 +67,8 @@ class ClusterVersions:
         self.state = read_versions(self._replica.store.get)
         if self.state.target is not None:
             major, minor = self.state.target
-            self._before_downgrade = max(self._before_downgrade, (major, minor + 1))
+            downgraded_from = (major, minor + 1)  # a downgrade always goes back by exactly one minor version
+            self._before_downgrade = max(self._before_downgrade, downgraded_from)
         if self.state.cluster is not None:
             self._decided.set()
         self._changed.set()
@@ -76,7 +78,7 @@ class ClusterVersions:
 
     @property
     def cluster(self) -> str:
-        """The cluster version. Until it is decided, this is the most likely version, because some clients parse it."""
+        """`state.cluster` as text. Until it is decided, this is the likeliest version, since some clients parse it."""
         return CLUSTER_VERSION if self.state.cluster is None else format_version(self.state.cluster)
 
     @property
@@ -99,14 +101,14 @@ class ClusterVersions:
         """Serve the Downgrade RPC, and return the response without its header. Raises KvError."""
         await self._replica.linearizable()
         try:
-            return await self._downgrade(request)
+            return await self._check_and_propose_downgrade(request)
         except KvError as error:
             if error != NO_INFLIGHT_DOWNGRADE:
                 raise
             # As in etcd 3.6, cancelling a downgrade that is already over succeeds.
             return DowngradeResponse.FromString(downgrade_body(self.state))
 
-    async def _downgrade(self, request: DowngradeRequest) -> DowngradeResponse:
+    async def _check_and_propose_downgrade(self, request: DowngradeRequest) -> DowngradeResponse:
         check_downgrade(self.state, request)
         if request.action == DowngradeRequest.VALIDATE:
             return DowngradeResponse.FromString(downgrade_body(self.state))
@@ -127,7 +129,7 @@ class ClusterVersions:
             await is_set_within(self._changed, RETRY_SECONDS if undecided else POLL_SECONDS)
 
     async def advance_if_leading(self) -> None:
-        # The first request decides a new cluster's feature level, on which the limit depends.
+        # A new cluster's version depends on its feature level, which is set together with its first request.
         has_applied_requests = bool(self._replica.store.seen)
         if self._replica.leads and has_applied_requests:
             await self.advance(self._automatic_limit())
@@ -148,10 +150,11 @@ class ClusterVersions:
             versions = await self._query_versions()
             if versions is None:
                 return
-            if self.state.target is None:
+            downgrade_target = self.state.target
+            if downgrade_target is None:
                 await self._propose_version(min(*versions, limit))
             else:
-                await self._continue_downgrade(self.state.target, versions)
+                await self._continue_downgrade(downgrade_target, versions)
         except KvError as error:
             log.debug("could not change the cluster version", reason=error.message)
 

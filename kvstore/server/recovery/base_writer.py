@@ -22,6 +22,7 @@ RENEW_BYTES: Final = 256 << 20
 # A new base backup is also due after RENEW_PARTS parts, or when the parts span RENEW_SECONDS.
 RENEW_PARTS: Final = 10_000
 RENEW_SECONDS: Final = 86_400.0
+_NS_PER_SECOND: Final = 1e9
 
 
 @final
@@ -40,7 +41,7 @@ class BaseWriter:
         self._coverage = coverage
         self._bucket = coverage.timeline.bucket
         self._encryption_keys = encryption_keys
-        self._key_counter = key_counter
+        self._store_key_counter = key_counter
         self._is_requested = False
         self.lacks_room = False  # whether the last attempt found too little disk space
 
@@ -49,8 +50,12 @@ class BaseWriter:
         self._is_requested = True
 
     async def request_if_key_changed(self) -> None:
-        if await in_daemon_thread(self._backups.key) != self._encryption_keys.newest:
+        if await self._read_encryption_key() != self._encryption_keys.newest:
             self.request()
+
+    async def _read_encryption_key(self) -> bytes | None:
+        """Return the configured key, or None if backups are not encrypted."""
+        return await in_daemon_thread(self._backups.key)
 
     def is_due(self, shipped_index: int) -> bool:
         chain = self._coverage.chain
@@ -63,18 +68,20 @@ class BaseWriter:
             return True
         if chain.data_bytes >= max(RENEW_BYTES, chain.base.size):
             return True
+        # Old parts can be deleted only up to a base backup, so each retention period needs at least one.
         seconds_max = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
-        return chain.parts[-1].time - chain.base.time >= seconds_max * 1e9
+        return chain.parts[-1].time - chain.base.time >= seconds_max * _NS_PER_SECOND
 
     async def write(self) -> None:
         """Write a base backup with the configured encryption key. Raises BackupError, KvError and OSError."""
-        encryption_key = await in_daemon_thread(self._backups.key)
+        encryption_key = await self._read_encryption_key()
         try:
             await self._require_room()
             base = await self._upload(encryption_key)
         finally:
-            self._switch_to(encryption_key)  # even if the backup failed early, since the old key may have leaked
-        self._is_requested = False
+            # This acts only if the backup failed before `_upload` adopted a new key. The old key may have leaked.
+            self._adopt_key_and_request_base(encryption_key)
+        self._is_requested = False  # after a failure, the request stays
         self._coverage.add(base)
 
     async def _require_room(self) -> None:
@@ -86,11 +93,11 @@ class BaseWriter:
         self.lacks_room = False
 
     async def _upload(self, encryption_key: bytes | None) -> Base:
-        key_count = await self._key_counter.recent_count()
-        async with self._backups.frozen_copy(keys=key_count) as frozen:
-            self._switch_to(encryption_key)  # the entries after this copy must have the same key as the copy
+        store_key_count = await self._store_key_counter.recent_count()
+        async with self._backups.frozen_copy(keys=store_key_count) as frozen:
+            self._adopt_key_and_request_base(encryption_key)  # later entries must have the same key as this copy
             header = frozen.header
-            time = max(last_time(self._store), 0)
+            time = max(last_time(self._store), 0)  # the last entry's time; a file's name cannot hold a negative one
             base = Base(last=header.index, revision=header.revision, time=time, size=header.store_bytes)
             base = self._with_unmarked_name(base)
             await in_daemon_thread(lambda: self._bucket.put(base.name, frozen.encoded(encryption_key), base.size))
@@ -102,8 +109,8 @@ class BaseWriter:
             base = base._replace(time=base.time + 1)
         return base
 
-    def _switch_to(self, encryption_key: bytes | None) -> None:
-        """Encrypt the entries that are applied from now on with this key. A new key needs a new base backup."""
+    def _adopt_key_and_request_base(self, encryption_key: bytes | None) -> None:
+        """If the key is new, encrypt the entries from now on with it, and make a base backup with that key due."""
         if encryption_key != self._encryption_keys.newest:
             self._encryption_keys.change_after(self._store.applied_index, encryption_key)
             self.request()

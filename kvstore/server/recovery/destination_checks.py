@@ -1,7 +1,8 @@
 """Background checks that tell the operator early of a problem with the backup destination.
 
-Without them, an unmounted share would be noticed only at the next backup, a missing permission to delete only days
-later, and backups that are ambiguous only in a disaster.
+- A network share may be unmounted. A folder's *identity*, a marker file in it, tells it from an empty mount point.
+- The credentials may not permit deletions. That would otherwise show only days later, at the first pruning.
+- The destination may hold backups of several clusters. An unattended restore could not choose between them.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ from kvstore.server.replica import Replica
 
 log = structlog.get_logger(__name__)
 
-FOLDER_SECONDS: Final = 5.0  # the time between two checks of a folder's identity
+FOLDER_CHECK_SECONDS: Final = 5.0  # the time between two checks of a folder's identity
 CHOICE_SECONDS: Final = 3600.0  # the time between two checks of what an unattended restore would choose
 CHOICE_RETRY_SECONDS_MAX: Final = 60.0
 POLL_SECONDS: Final = 2.0
@@ -46,6 +47,7 @@ class DestinationChecks:
 
     async def start_folder_checks(self, destinations: Destinations) -> None:
         """Watch the destinations that are folders. Only those have an identity, by which they are recognised."""
+        # With both settings, `main` is --backup-url and `first_copy` is --backup-dir. Otherwise they are one object.
         main, first_copy = destinations
         if main.identity is not None:
             if self._joins_shared_log():
@@ -81,14 +83,15 @@ class DestinationChecks:
 
         That happens, for example, after a restore from a backup file, or when a staging cluster ships here too.
         """
+        # Wait until this cluster's own backups are among the choices. The time is 0 until then.
         while not self._progress.restorable_time:  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         with suppress(BackupError):  # shipping reports the destination's errors
-            problem = await in_daemon_thread(lambda: read_catalog(root.location).choice_needed())
-            if problem:
+            why_ambiguous = await in_daemon_thread(lambda: read_catalog(root.location).choice_needed())
+            if why_ambiguous:
                 log.warning(
                     "--backup-on-bootstrap=restore would fail",
-                    reason=problem,
+                    reason=why_ambiguous,
                     what_to_do="move the timelines and backups of other clusters away; see `kvctl backup timelines`",
                 )
 
@@ -101,10 +104,10 @@ async def _watch_folder(identity: Identity) -> None:
     logged = ""
     while True:
         await in_daemon_thread(identity.refresh)
-        if identity.problem not in ("", logged):
+        if identity.problem and identity.problem != logged:
             log.warning("a backup folder needs attention", reason=identity.problem)
         logged = identity.problem
-        await asyncio.sleep(FOLDER_SECONDS)
+        await asyncio.sleep(FOLDER_CHECK_SECONDS)
 
 
 async def delete_if_permitted(deleting: Awaitable[None]) -> None:

@@ -1,6 +1,6 @@
 """Opens the places to which a member writes its backups and ships its log.
 
-The log is shipped to `main`, and backups end up there. The backup job writes each backup to `first_copy` first.
+The log is shipped to `main`. The backup job writes each backup to `first_copy`, and then uploads it to `main`.
 
     settings                        main         first_copy
     --backup-url                    the URL      the URL
@@ -53,10 +53,13 @@ def _open_main(replica: Replica) -> Destination:
     location = config.backup_url or config.backup_dir
     if not location:
         return Destination()
-    unchecked = Bucket(location)
-    if unchecked.folder is None:  # an object store
-        return Destination(unchecked)
-    identity = Identity(unchecked.folder, config.data_dir, may_be_used=_may_have_used_folder(replica))
+    bucket = Bucket(location)
+    if bucket.folder is None:  # an object store
+        return Destination(bucket)
+
+    may_have_been_used = _may_have_used_folder(replica)
+    identity = Identity(bucket.folder, config.data_dir, may_be_used=may_have_been_used)
+    # A folder gets a bucket that checks the marker file before and after each request.
     return Destination(Bucket(location, identity.check), identity)
 
 
@@ -71,11 +74,20 @@ def _may_have_used_folder(replica: Replica) -> bool:
 
     That is so at the first start after a restore, or after an upgrade from a release that kept no such notes.
     """
+    shipped_log_name = replica.cluster.timeline()  # "" in a new or newly restored cluster
+    if shipped_log_name:
+        return _may_have_shipped_before_upgrade(replica)
+    return _may_have_shipped_before_restore(replica)
+
+
+def _may_have_shipped_before_restore(replica: Replica) -> bool:
+    """Only --backup-url counts, because a restored member's --backup-dir is often on a new machine."""
+    predecessor_clusters = replica.cluster.lineage()
+    return bool(predecessor_clusters and replica.config.backup_url)
+
+
+def _may_have_shipped_before_upgrade(replica: Replica) -> bool:
     config = replica.config
-    has_shipped = bool(replica.cluster.timeline())  # the name of its shipped log
-    if not has_shipped:
-        is_restored = bool(replica.cluster.lineage())  # its predecessors, which may have shipped
-        return is_restored and bool(config.backup_url)  # a restored member's --backup-dir is often on a new machine
     if not config.backup_log_retention:  # shipping is off
         return False
     is_from_old_release = replica.store.feature_level < schema.LEVEL_TASK_INDEX

@@ -2,6 +2,9 @@
 
 One log entry holds several requests. So if entry 7 has made the revisions 20, 21 and 22 with a request each, a replay
 to revision 21 applies only the first two requests of that entry.
+
+The shipped log consists of *parts*: files of consecutive entries, each with the index (`last`) and the time of its last
+entry. The *cluster time* is an entry's time, less the amount by which operators have set the clock back.
 """
 
 import shutil
@@ -24,7 +27,7 @@ class Stop(Enum):
     """Where a replay has stopped."""
 
     AFTER_ENTRY = auto()  # at the target, which is the end of an entry
-    WITHIN_ENTRY = auto()  # at the target, with only the first requests of the last entry applied
+    WITHIN_ENTRY = auto()  # at the target, before some request of the last entry, which may be its first
     END_OF_LOG = auto()  # the entries ran out, and nothing shows that the target was reached
 
 
@@ -46,14 +49,15 @@ async def replay_to_time(store: MvccStore, reader: PartReader, time: int) -> Sto
 
 
 def _batches_until(store: MvccStore, reader: PartReader, time: int) -> Iterator[list[Entry]]:
-    # After a time correction, entry times can be out of order. So everything up to the end of the last part that is not
-    # after `time` is due, whatever the times of the single entries.
+    # If the clock was set back, times can run 12:00, 13:00, 12:01. A replay to 12:05 must not stop at 13:00. So if a
+    # part ends by `time`, all entries up to its end are applied, whatever their own times.
     due_index = max([part.last for part in reader.parts if part.time <= time], default=0)
 
     def is_due(entry: Entry) -> bool:
         if entry.index <= due_index:
             return True
-        cluster_time = entry_time(entry) - read_offset(store)  # less the corrections that have been applied so far
+        set_back_by = read_offset(store)  # read anew, since the caller applies each batch before it takes the next
+        cluster_time = entry_time(entry) - set_back_by
         return cluster_time <= time
 
     for batch in reader.batches(store):
@@ -79,12 +83,13 @@ async def _find_request(store: MvccStore, reader: PartReader, revision: int) -> 
     store.engine.freeze(trial_folder)  # makes the copy
     async with open_store(trial_folder) as trial:
         await replay(trial, reader.batches(trial), until=lambda: trial.current_revision >= revision)
-        creation = Records(trial).of(revision) if trial.current_revision >= revision else None
+        # The history records which entry, and which request in it, made each revision.
+        origin = Records(trial).of(revision) if trial.current_revision >= revision else None
     shutil.rmtree(trial_folder)
-    if creation is None:
+    if origin is None:
         return None
-    entry, request = creation
-    return _RequestPosition(entry_index=entry.index, requests_before=request.sub)
+    entry, request = origin
+    return _RequestPosition(entry_index=entry.index, requests_before=request.sub)  # `sub` counts from 0
 
 
 def _batches_before(store: MvccStore, reader: PartReader, request: _RequestPosition) -> Iterator[list[Entry]]:

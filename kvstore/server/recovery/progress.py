@@ -3,8 +3,11 @@
 The lag counts what the files at the destination can restore, not what was uploaded. If they reach entry 150, and entry
 151 was written 5 s ago, the lag is 5 s. In an idle cluster it is 0, however old the last file is.
 
-Entries have *log times*, and shipped files have *cluster times*, which are lower by what operators have corrected.
-Both are in nanoseconds.
+The *chain* is the newest backup of the whole state with the *parts*, or files of entries, after it. An entry is
+*shipped* once it needs no more uploading, but *restorable* only if the chain reaches it without a gap.
+
+Entries have *log times*, and shipped files have *cluster times*. The latter are lower if an operator has set the
+cluster's clock back. Both are in nanoseconds.
 """
 
 from typing import Final, NamedTuple, final
@@ -27,8 +30,11 @@ LAG_SECONDS_MIN: Final = 0.001
 class _NextWrite(NamedTuple):
     """The first write after a log index."""
 
-    after_index: int = 0
-    log_time: int = 0
+    after_index: int
+    log_time: int
+
+
+_NOTHING_CACHED: Final = _NextWrite(after_index=0, log_time=0)  # log indexes begin at 1
 
 
 @final
@@ -40,12 +46,12 @@ class ShippingProgress:
         self._started_at = replica.now()
         self.coverage: Coverage | None = None  # the listed files; None until the cluster has a shipped log
         self.writer: TimelineWriter | None = None  # set while this member is the one that ships
-        self._cached_write = _NextWrite()  # saves reading the Raft log again while shipping is stuck
+        self._cached_write = _NOTHING_CACHED  # saves reading the Raft log again while shipping is stuck
 
     def track(self, coverage: Coverage | None) -> None:
         """Switch to another shipped log."""
         self.coverage = coverage
-        self._cached_write = _NextWrite()
+        self._cached_write = _NOTHING_CACHED
 
     @property
     def shipped_index(self) -> int:
@@ -64,7 +70,11 @@ class ShippingProgress:
         return self.coverage.chain.last_restorable_file.time
 
     def lag_seconds(self) -> float:
-        """Return the age of the oldest applied write that cannot be restored, or 0 if there is none."""
+        """Return the age of the oldest applied write that cannot be restored, or 0 if there is none.
+
+        If the destination has never been listed, or may be an empty mount point ("unconfirmed"), this is the member's
+        uptime. If a listing is overdue, it is at least the age of the last one.
+        """
         replica = self._replica
         coverage = self.coverage
         if self._destination.is_unconfirmed or coverage is None or coverage.listed_at is None:
@@ -76,7 +86,8 @@ class ShippingProgress:
             lag = max((replica.log_time() - since) / 1e9, LAG_SECONDS_MIN)
 
         unlisted_seconds = replica.now() - coverage.listed_at
-        is_listing_overdue = unlisted_seconds > max(STALE_SECONDS, 2 * coverage.listing_seconds)
+        listing_interval = coverage.listing_seconds
+        is_listing_overdue = unlisted_seconds > max(STALE_SECONDS, 2 * listing_interval)
         if is_listing_overdue:
             return max(lag, unlisted_seconds)  # the files may have been lost at any time since the last listing
         return lag
@@ -86,12 +97,13 @@ class ShippingProgress:
         last_file = coverage.chain.last_restorable_file
         if last_file is None:  # count from the beginning of the shipped log
             return self._to_log_time(started_at(coverage.timeline.name))
-        safe_index = coverage.chain.restorable_index
+        restorable_index = coverage.chain.restorable_index
         if self.writer is not None:
-            safe_index = min(safe_index, self.writer.shipped_index)
-        if safe_index >= self._replica.store.applied_index:
+            # A new backup can be ahead of the parts. The points in time before it still wait for their entries.
+            restorable_index = min(restorable_index, self.writer.shipped_index)
+        if restorable_index >= self._replica.store.applied_index:
             return None
-        return self._first_write_time_after(safe_index, last_file.time)
+        return self._first_write_time_after(restorable_index, last_file.time)
 
     def _first_write_time_after(self, index: int, last_file_time: int) -> int | None:
         if self._cached_write.after_index == index:
@@ -109,7 +121,8 @@ class ShippingProgress:
         return None
 
     def _to_log_time(self, cluster_time: int) -> int:
-        return cluster_time + read_offset(self._replica.store)
+        clock_correction = read_offset(self._replica.store)
+        return cluster_time + clock_correction
 
 
 def is_stale(lag_seconds: float) -> bool:

@@ -1,8 +1,9 @@
 """Ships a member's committed log entries to --backup-url or --backup-dir, for point-in-time recovery.
 
 A *timeline* is one cluster's folder at the destination. It has *base backups* of the whole state, the log entries after
-them, and a *heartbeat* file with the cluster's latest time. This module starts the shipping (roles.py), and reports how
-it goes.
+them, and a *heartbeat* file with the cluster's latest time. Its *coverage* is what those files can restore.
+
+A member's *role* is either to ship, or to be a *standby* while another member ships to the same URL (roles.py).
 
 The Raft log is the only buffer, and nothing is done on the path of a write. Every few seconds the applied entries are
 read from the log, and a thread compresses and stores them. The log's compaction keeps unshipped entries, but only up to
@@ -70,7 +71,7 @@ class LogShipper:
         self._caught_up = caught_up
 
         self._destinations = open_destinations(replica)
-        self.destination = self._destinations.main.bucket
+        self.destination = self._destinations.main.bucket  # --backup-url, or else --backup-dir, or else None
         self.local = self._destinations.first_copy.bucket  # where the backup job writes before it uploads
         self._is_enabled = self.destination is not None and bool(replica.config.backup_log_retention)
 
@@ -82,21 +83,21 @@ class LogShipper:
 
         self.failures = 0
         self.last_failure = ""  # the reason of the last failure
-        self._react_to_failure_at = 0.0
-        self._warn_stale_at = replica.now() + WARN_SECONDS  # no warning at first: the first base backup takes time
+        self._next_failure_warning_at = 0.0
+        self._next_stale_warning_at = replica.now() + WARN_SECONDS  # the first base backup takes time
 
     def start(self) -> None:
         if self.destination is not None:
             self._tasks.start(self._supervise(self.destination))
 
-    async def _supervise(self, root: Bucket) -> None:
+    async def _supervise(self, destination: Bucket) -> None:
         await self._caught_up.wait()
         await self._checks.start_folder_checks(self._destinations)  # the backup job needs them even without shipping
         if not self._is_enabled:
             return
-        self._checks.start_shipping_checks(root)
+        self._checks.start_shipping_checks(destination)
         while True:
-            await self._roles.update(root)
+            await self._roles.update(destination)
             self._warn_if_stale()
             await asyncio.sleep(CHECK_SECONDS)
 
@@ -120,6 +121,7 @@ class LogShipper:
     async def drop_past(self) -> bool:
         """Replace the shipped log in --backup-dir by a new base backup. Returns False if the caller must retry.
 
+        An erasure calls this, because the old files still hold the erased values.
         A log at --backup-url belongs to the whole cluster, and is left alone.
         """
         if not self._is_enabled or self._replica.config.backup_url:
@@ -148,14 +150,14 @@ class LogShipper:
     async def _begin_timeline(self, replaces: str = _NO_TIMELINE) -> None:
         """Propose a new timeline name. If several members do, the first proposal wins, and `_supervise` notices it."""
         await self._features.require_level("log shipping", schema.LEVEL_DELIVERY)
-        # The log has no request of its own for this. The name is a field of the one that publishes a member's URLs.
+        # A timeline's name travels in a MemberPublish request, so this member publishes its URLs again.
         publish = self._peers.publication()
         name = new_name(self._replica.cluster_id, self._replica.agreed_time())
         publish.timeline.CopyFrom(TimelineChange(name=name, replaces=replaces))
         await self._replica.propose_one(Op.MEMBER_PUBLISH, publish.SerializeToString())
 
     async def _leave_timeline(self) -> None:
-        assert self._progress.coverage is not None
+        assert self._progress.coverage is not None  # only a timeline that was listed can turn out to have diverged
         name = self._progress.coverage.timeline.name
         log.warning("the shipped log has entries that this cluster lacks, so a new timeline begins", old=name)
         await self._begin_timeline(replaces=name)
@@ -207,11 +209,11 @@ class LogShipper:
 
     def _warn_if_stale(self) -> None:
         """Warn about a stale shipped log even if no attempt has failed, since a hanging destination raises no error."""
-        if self._replica.now() < self._warn_stale_at:
+        if self._replica.now() < self._next_stale_warning_at:
             return
         lag = self.lag_seconds
         if is_stale(lag):
-            self._warn_stale_at = self._replica.now() + WARN_SECONDS
+            self._next_stale_warning_at = self._replica.now() + WARN_SECONDS
             log.warning(
                 "the shipped log is stale, so a restore would lose writes",
                 restorable_until=shown_ns(self.restorable_time) if self.restorable_time else "nothing",
@@ -223,10 +225,12 @@ class LogShipper:
         """Count every failure. At most once in WARN_SECONDS, also warn, and prune if the destination is full."""
         self.failures += 1
         self.last_failure = _reason_of(error)
-        if self._replica.now() < self._react_to_failure_at or error in INTERRUPTIONS:
+        if self._replica.now() < self._next_failure_warning_at:
             return
+        if error in INTERRUPTIONS:
+            return  # an election or a shutdown is no reason to warn
 
-        self._react_to_failure_at = self._replica.now() + WARN_SECONDS
+        self._next_failure_warning_at = self._replica.now() + WARN_SECONDS
         is_full = isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED
         if is_full:
             self._roles.loops.prune_soon()

@@ -55,24 +55,29 @@ async def restore_unattended(
 
     `peer_cluster` is the cluster id of the peers that have already restored, or NO_CLUSTER.
     """
-    folder = config.data_dir / RESTORED_DIRECTORY
-    unchecked = folder.with_suffix(".unchecked")
-    remove_unchecked = partial(shutil.rmtree, unchecked, ignore_errors=True)
+    restored_dir = config.data_dir / RESTORED_DIRECTORY
+    unchecked_dir = restored_dir.with_suffix(".unchecked")  # gets its final name once the checks have passed
+    remove_unchecked = partial(shutil.rmtree, unchecked_dir, ignore_errors=True)
     try:
         await in_daemon_thread(remove_unchecked)
-        result = await in_daemon_thread(
-            lambda: _restore_latest(replace(config, data_dir=unchecked), root, peer_cluster)
-        )
-        if peer_cluster == NO_CLUSTER:  # no peer has restored yet, so make sure that the old cluster is gone
-            await _check_survivors(config, result.former_members, result.restored.cluster_id, channel_factory)
-            await _check_not_growing(result.origin)
-        elif result.restored.cluster_id != peer_cluster:
-            raise RestoreError(f"the other members belong to cluster {peer_cluster:x}, which began with another state")
+        unchecked_config = replace(config, data_dir=unchecked_dir)
+        result = await in_daemon_thread(lambda: _restore_latest(unchecked_config, root, peer_cluster))
+        await _check_result(config, result, peer_cluster, channel_factory)
     except (BackupError, RestoreError) as error:
         await in_daemon_thread(remove_unchecked)
         raise BootstrapError(f"cannot restore unattended ({RECOVERY_GUIDE}): {error}") from error
-    unchecked.rename(folder)
+    unchecked_dir.rename(restored_dir)
     log.info("restored the cluster", keys=result.restored.loaded.keys, until=shown_ns(result.origin.newest.time))
+
+
+async def _check_result(
+    config: ServerConfig, result: _Result, peer_cluster: int, channel_factory: ChannelFactory
+) -> None:
+    if peer_cluster == NO_CLUSTER:  # no peer has restored yet, so make sure that the old cluster is gone
+        await _check_survivors(config, result.former_members, result.restored.cluster_id, channel_factory)
+        await _check_not_growing(result.origin)
+    elif result.restored.cluster_id != peer_cluster:
+        raise RestoreError(f"the other members belong to cluster {peer_cluster:x}, which began with another state")
 
 
 def _restore_latest(config: ServerConfig, root: Bucket, peer_cluster: int) -> _Result:
@@ -84,11 +89,11 @@ def _restore_latest(config: ServerConfig, root: Bucket, peer_cluster: int) -> _R
     origin = catalog.choose()
     log.warning("this member has no data, so it restores the latest state", timeline=origin.name)
 
-    source = _LatestState(config, catalog, origin)
-    restored, _ = restore_from(config, source.rebuild, BUMP_REVISION, catalog.ends())
+    state = _LatestState(config, catalog, origin)
+    restored, _ = restore_from(config, state.rebuild, BUMP_REVISION, catalog.ends())
     if restored.repeats_tokens:
         log.warning(TOKENS_REPEAT)
-    return _Result(restored, origin, source.former_members)
+    return _Result(restored, origin, state.former_members)
 
 
 def _without_cluster(catalog: Catalog, excluded_id: int) -> Catalog:
@@ -111,8 +116,8 @@ class _LatestState:
         """Create the store in `folder`, and return notes for the operator."""
         keys = read_keys(self._config.backup_key_file)
         latest = Target()
-        source = log_source(self._catalog, self._origin, latest, keys, Meter())
-        notes = await source(folder)
+        build_store = log_source(self._catalog, self._origin, latest, keys, Meter())
+        notes = await build_store(folder)
         for note in notes:
             if note.startswith(WARNING):
                 log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
@@ -125,20 +130,24 @@ async def _check_survivors(
     config: ServerConfig, former_members: list[Member], restored_cluster: int, channel_factory: ChannelFactory
 ) -> None:
     """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
-    initial = dict(config.initial_cluster)
-    added_by_url = {
-        member.peer_urls[0]: member for member in former_members if member.peer_urls not in initial.values()
-    }
-    voters = [member for member in former_members if not member.is_learner]
-    # Skip a former member that has the same name as an initial member: it has only changed its address.
-    possible_voters = [url for url, member in added_by_url.items() if member in voters and member.name not in initial]
+    initial_urls_by_name = dict(config.initial_cluster)
+    added_later = [member for member in former_members if member.peer_urls not in initial_urls_by_name.values()]
+    added_by_url = {member.peer_urls[0]: member for member in added_later}
 
+    voters = [member for member in former_members if not member.is_learner]
+    added_voter_urls = []
+    for url, member in added_by_url.items():
+        has_only_moved = member.name in initial_urls_by_name  # it is an initial member at another address
+        if member in voters and not has_only_moved:
+            added_voter_urls.append(url)
+
+    unreachable: list[str] = []
     for _ in range(SURVIVOR_POLLS):
         responses = await query_views(tuple(added_by_url), channel_factory)
         for url, view in responses.items():
             if view.cluster_id not in (NO_CLUSTER, restored_cluster):
                 raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
-        unreachable = [url for url in possible_voters if url not in responses]
+        unreachable = [url for url in added_voter_urls if url not in responses]
         could_be_majority = len(unreachable) > len(voters) // 2
         if not could_be_majority:
             return

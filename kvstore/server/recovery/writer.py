@@ -4,6 +4,9 @@ A *timeline* is one cluster's shipped log: *base backups* of the whole state, an
 consecutive log entries. A file's `last` is the index of its last entry. The `Coverage` knows which files exist and what
 they can restore. An entry's *fingerprint*, its term and time, tells it from the entry that a clone of the cluster has
 at the same index.
+
+Entries carry the *log time*. Files carry the *cluster time*, which is lower by `read_offset`: the amount by which
+operators have set the clock back.
 """
 
 import asyncio
@@ -77,23 +80,33 @@ class TimelineWriter:
 
         try:
             await self.read_back()
-            # A new timeline has no files yet, so it cannot show whether the destination is encrypted.
-            is_new_and_plain = self._coverage.chain.base is None and self._encryption_keys.for_next_part is None
-            if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
-                raise missing_key(root.location)
+            await self._refuse_plaintext_among_encrypted(root)
         except Forbidden as error:
             log.info("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
-            if self._encryption_keys.for_next_part is None:
+            if self._is_plaintext:
                 log.warning(UNCHECKED_PLAINTEXT, to=root.location)
             self._bases.request()
         log.info("shipping the log", to=self._bucket.location, index=self.shipped_index)
 
     # Checks
 
+    @property
+    def _is_plaintext(self) -> bool:
+        return self._encryption_keys.for_next_part is None
+
+    async def _refuse_plaintext_among_encrypted(self, root: Bucket) -> None:
+        """A new timeline has no files that could show a missing key, so look at the rest of the destination."""
+        is_new = self._coverage.chain.base is None
+        if not is_new or not self._is_plaintext:
+            return
+        if await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
+            raise missing_key(root.location)
+
     async def verify_listing(self) -> None:
         """Notice files that have vanished or come from a clone, and a changed encryption key. Raises Diverged."""
         await self._checker.check_listing()
-        if self.shipped_index == _END_UNKNOWN:
+        is_resuming = self.shipped_index == _END_UNKNOWN
+        if is_resuming:
             self._checker.trust_listed_parts()  # `resume` goes on to read the last one back
         else:
             await self._checker.check_for_clone()
@@ -148,22 +161,22 @@ class TimelineWriter:
         else:
             # This leaves a gap, which makes a new base backup due.
             self.shipped_index = self._store.applied_index
-            if not self._bases.lacks_room:
+            if not self._bases.lacks_room:  # otherwise `ship` has skipped the entries on purpose
                 log.warning("entries left the log before they were shipped, so a new base backup is taken")
         self._shipped_fingerprint = ""
 
-    async def _next_entries(self, high: int) -> list[Entry]:
+    async def _next_entries(self, last_index: int) -> list[Entry]:
         """Read as many entries as can be uploaded in a few seconds, so that a backlog becomes restorable in steps."""
         entries: list[Entry] = []
-        low = self.shipped_index + 1
-        room = self._bucket.link.window  # the bytes that the connection to the destination carries in that time
-        while low <= high and room > 0:
-            batch = applied_entries(self._storage, self._store, low, high, room)
+        next_index = self.shipped_index + 1
+        bytes_left = self._bucket.link.window  # what the connection to the destination carries in that time
+        while next_index <= last_index and bytes_left > 0:
+            batch = applied_entries(self._storage, self._store, next_index, last_index, bytes_left)
             if not batch:
                 break
             entries += batch
-            low += len(batch)
-            room -= sum([len(entry.data) for entry in batch])
+            next_index += len(batch)
+            bytes_left -= sum([len(entry.data) for entry in batch])
             await asyncio.sleep(0)
         return entries
 
@@ -191,9 +204,12 @@ class TimelineWriter:
         self._coverage.add(stored)
 
     def _end_time(self, entries: list[Entry]) -> int:
-        """Return the cluster's time at the last of the entries that has a time. One without requests has none."""
-        times = (entry_time(entry) for entry in reversed(entries))
-        log_time = next(filter(None, times), self._store.last_entry_time)
+        """Return the cluster time at the end of these entries."""
+        log_time = self._store.last_entry_time
+        for entry in reversed(entries):
+            if time := entry_time(entry):  # an entry without requests has no time
+                log_time = time
+                break
         return max(log_time - read_offset(self._store), 0)
 
     # Base backups
@@ -208,7 +224,7 @@ class TimelineWriter:
             await self._bases.write()
 
     async def drop_past(self) -> None:
-        """Write a new base backup, and delete every file from before it."""
+        """Write a new base backup, and delete every file from before it, since those may hold erased values."""
         async with self._renewing:
             # If there are base backups, write a new one before deleting them. Without any base backup, the old files
             # cannot be restored anyway.

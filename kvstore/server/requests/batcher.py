@@ -8,7 +8,8 @@ that followers have forwarded. So batches grow with the load, and neither a sing
     client  ---------------> [ own ] -------------------> one entry --- raft ---> apply ---> Proposal.done
     follower  receive() ---> [ forwarded ] ------^   take(not leading): one Forward to the leader
 
-The batcher decides when a batch is due and what it holds. It does no I/O.
+The batcher decides when a batch is due and what it holds. A batch *lingers* while it waits for more requests
+(linger.py). The batcher does no I/O.
 """
 
 from collections.abc import Callable
@@ -72,6 +73,7 @@ class Batcher(ProposalSource):
 
         # Set in a new cluster, whose first entry must begin with a request for its feature level (first_level.py).
         # The callback returns None while the level is undecided, and then the request, which is empty if needless.
+        # KvServer removes the callback once that entry exists.
         self.poll_level_request: Callable[[], bytes | None] | None = None
         # Set after a restart, and cleared when it returns True. Until then nothing is proposed (data/rollback.py).
         self.pending_start_check: Callable[[], bool] | None = None
@@ -118,12 +120,14 @@ class Batcher(ProposalSource):
             if not self.pending_start_check():
                 return []
             self.pending_start_check = None
+
         if self._forward_term is not None and self._forward_term != self._member.term():
             # A leader that hands over drops the requests on their way to it.
             self.own.resend_recent(self._forward_term, self._member.now())
             self._forward_term = None
 
         batch = self._next_batch(bytes_max)
+        # If one of our own requests makes the batch impossible to parse, refuse it and build the batch again.
         while batch is not None and self.own.taken and not is_readable(batch):
             self._refuse_too_deep()
             batch = self._next_batch(bytes_max)
@@ -137,6 +141,7 @@ class Batcher(ProposalSource):
     # Making a batch
 
     def _next_batch(self, bytes_max: int) -> bytes | None:
+        # `taken` has the requests of the latest batch, for `put_back`. The previous batch can no longer come back.
         self.own.taken = []
         self._forwarded.taken = []
         self._is_lingering = False
@@ -146,14 +151,17 @@ class Batcher(ProposalSource):
             return None
 
         bytes_max = min(bytes_max, ENTRY_BYTES_MAX)
-        is_due = self._is_entry_due(bytes_max) if self._leading else self._is_forward_due(bytes_max)
+        if self._leading:
+            is_due = self._release_entry_or_linger(bytes_max)
+        else:
+            is_due = self._release_forward_or_linger(bytes_max)
         if not is_due:
             return None
         fail("batchBeforeTake")
         return self._make_entry(bytes_max) if self._leading else self._make_forward(bytes_max)
 
-    def _is_forward_due(self, bytes_max: int) -> bool:
-        """A Forward that is not full lingers if more requests are expected soon (linger.py)."""
+    def _release_forward_or_linger(self, bytes_max: int) -> bool:
+        """Return whether a Forward is due. If it is not full and more requests are expected, set `_is_lingering`."""
         if self._is_full(min(bytes_max, EARLY_BATCH_BYTES)):
             return True
         self._is_lingering = self._linger.should_wait(self._queued_count)
@@ -167,8 +175,11 @@ class Batcher(ProposalSource):
         self._forwarded.drop_all()
         return encode_batch(NO_TIME, requests) if requests else None
 
-    def _is_entry_due(self, bytes_max: int) -> bool:
-        """An entry that is not full lingers if too many are in flight, or if more requests are expected soon."""
+    def _release_entry_or_linger(self, bytes_max: int) -> bool:
+        """Return whether an entry is due, and set `_is_lingering` if it waits for more requests.
+
+        An entry that is not full lingers if too many are in flight, or if more requests are expected soon.
+        """
         if not self._member.knows_time():
             return False
         is_level_undecided = self.poll_level_request is not None and self.poll_level_request() is None
@@ -219,5 +230,5 @@ class Batcher(ProposalSource):
         """
         too_deep = [pending for pending in self.own.taken if not is_readable(encode_batch(NO_TIME, [pending.data]))]
         self.own.fail_each(too_deep, TOO_DEEP)
-        self.own.put_back()
+        self.own.put_back()  # the failed requests are no longer pending, so the next batch skips them
         self._forwarded.put_back()

@@ -28,7 +28,7 @@ from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.tables.journals import ENTRY_BYTES, read_head
 from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 
-ACKNOWLEDGEMENT_BYTES: Final = 8  # a result of this size, such as null or true, is a mere acknowledgement
+TRIVIAL_RESULT_BYTES: Final = 8  # a result up to this size, such as null or true, is not charged
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
     txn = txn_in(request)
     identity = Identity(request.user, request.auth_revision)
     demand = Demand(messages=_message_sizes(txn))
-    demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
+    demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)  # the txn's writes to ordinary keys
 
     if command.HasField("feed"):
         # This command dispatches messages to a consumer group. The dispatcher has already checked that there is room.
@@ -63,18 +63,21 @@ def demand_of(request: Request, store: MvccStore, lifecycle: Lifecycle) -> Deman
         if attempt is None:
             return Demand()  # a repeated completion
         _add_completion(demand, store, attempt, command.complete)
-    elif command.HasField("fail") or command.HasField("add_dead_letter"):
+    elif command.HasField("fail"):
         _add_failure(demand, lifecycle, command)
+    elif command.HasField("add_dead_letter"):
+        _add_dead_letter(demand, command)
     elif command.HasField("retry"):
         _add_journal_entry(demand, store, identity, command.retry.id, payload_bytes=0)  # a retry carries no data
-    else:
+    else:  # a submission, a schedule or a plain write; the parts that a request lacks read as empty
         _add_new_work(demand, store, command, txn)
-        has_only_duplicates = command.submit.tasks and not demand.queues
+        has_only_duplicates = command.submit.tasks and not demand.queues  # a task that exists adds no bytes
         if has_only_duplicates and not command.submit.skip_duplicates:
             return Demand()  # a repeated submission
 
     for signal in signals_in(all_ops(txn)):
         _add_journal_entry(demand, store, identity, signal.id, signal.ByteSize())
+    # A queue that does not grow must not cause a refusal.
     demand.queues = Counter({queue: size for queue, size in demand.queues.items() if size > 0})
     return demand
 
@@ -162,7 +165,7 @@ def _add_completion(demand: Demand, store: MvccStore, attempt: Delivery, complet
     # A consumer's completion does not count as a report. If it is refused, the consumer can still acknowledge the
     # message without its writes.
     demand.is_report = not is_subscription(attempt.queue)
-    if len(completion.result) > ACKNOWLEDGEMENT_BYTES:
+    if len(completion.result) > TRIVIAL_RESULT_BYTES:
         # A child's result is also copied into its parent's journal.
         copies = 2 if attempt.task.HasField("parent") else 1
         demand.queues[attempt.queue] += copies * len(completion.result)
@@ -171,13 +174,14 @@ def _add_completion(demand: Demand, store: MvccStore, attempt: Delivery, complet
     _add_tasks(demand, store, completion.tasks)
 
 
+def _add_dead_letter(demand: Demand, command: TaskCommand) -> None:
+    demand.is_report = True
+    letter = command.add_dead_letter
+    demand.queues[SUBSCRIPTION_QUEUE + letter.name] += TASK_BYTES + letter.ByteSize()
+
+
 def _add_failure(demand: Demand, lifecycle: Lifecycle, command: TaskCommand) -> None:
     demand.is_report = True
-    if command.HasField("add_dead_letter"):
-        letter = command.add_dead_letter
-        demand.queues[SUBSCRIPTION_QUEUE + letter.name] += TASK_BYTES + letter.ByteSize()
-        return
-
     failure = command.fail
     attempt = current_attempt(lifecycle, failure.id, failure.token)
     # A task that its worker only gives back ("releases") has not failed. It stores a reason only if it is delayed.

@@ -8,7 +8,7 @@ topic is pruned up to 700.
 A `Horizon` gives each key range and topic the revision at which its history begins. Revision 0 keeps everything.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.mvcc.history.horizon import Horizon
@@ -25,14 +25,21 @@ from kvstore.state.topics.selection import may_read
 
 
 async def record_topic_gaps(replica: Replica, topic_starts: Horizon) -> None:
-    """Record in the log what subscriptions lose if topics get these starts. Raises KvError."""
+    """Record in the log what subscriptions lose if topics get these starts. Raises KvError.
+
+    A *gap* is a span of unread messages that are dropped. It travels in a *check*, the log record that lets a
+    subscription skip revisions (subscription_checks.py).
+    """
     new_horizon = topic_starts.raised(replica.store.horizon)  # the later of the two, for each key
     queues = []
     for queue, subscription in replica.tasks.ledger.subscriptions.items():
+        # A start applies only to a subscription whose keys all lie in that topic. Any other gets revision 0.
         reads_only_a_limited_topic = first_kept_revision(topic_starts, subscription) > 0
         if reads_only_a_limited_topic:
             queues.append(queue)
-    progresses = await read_progress(replica, queues, new_horizon, lookahead=1)  # search the new start itself too
+
+    # Find each subscription's first unread message, up to and including (lookahead=1) the revision of the new start.
+    progresses = await read_progress(replica, queues, new_horizon, lookahead=1)
     await record_checks(replica, progresses, new_horizon, target=new_horizon)
 
 
@@ -49,16 +56,21 @@ async def prune_dropped_messages(replica: Replica) -> None:
 async def _prunable_topics(replica: Replica) -> dict[bytes, int]:
     """Return the topics that can be pruned, each with the revision up to which it can."""
     store = replica.store
-    dropped = _still_to_prune(store, store.horizon.topics, revision_max=store.compact_revision)
-    if not dropped:
+    starts = _still_to_prune(store, store.horizon.topics, revision_max=store.compact_revision)
+    if not starts:
         return {}
 
-    # Older clients store only an offset, without a subscription, and may read any topic.
+    # Older clients store only a *bare* offset, without a subscription, and may read any topic.
     bare_offsets = await unregistered(store, replica.tasks.ledger)
-    unneeded = await _spare_subscriptions(replica, dropped)
-    bare_revisions = [next_revision(offset.place) for offset in bare_offsets]
-    needed_revisions = [revision for revision in bare_revisions if revision >= store.first_revision]
-    return _still_to_prune(store, unneeded, revision_max=min([store.compact_revision, *needed_revisions]))
+    prune_to = await _cap_at_subscription_needs(replica, starts)
+    return _still_to_prune(store, prune_to, revision_max=_limit_for_all_topics(store, bare_offsets))
+
+
+def _limit_for_all_topics(store: MvccStore, bare_offsets: Sequence[Subscription]) -> int:
+    """Pruning stops at the compact revision, and at the oldest bare offset whose history still exists."""
+    revisions = [next_revision(offset.place) for offset in bare_offsets]
+    needed_revisions = [revision for revision in revisions if revision >= store.first_revision]
+    return min([store.compact_revision, *needed_revisions])
 
 
 def _still_to_prune(store: MvccStore, prune_to: dict[bytes, int], revision_max: int) -> dict[bytes, int]:
@@ -67,9 +79,9 @@ def _still_to_prune(store: MvccStore, prune_to: dict[bytes, int], revision_max: 
     return {topic: revision for topic, revision in capped.items() if revision > store.pruned.at(topic)}
 
 
-async def _spare_subscriptions(replica: Replica, dropped: dict[bytes, int]) -> dict[bytes, int]:
+async def _cap_at_subscription_needs(replica: Replica, starts: dict[bytes, int]) -> dict[bytes, int]:
     """Return each topic's revision, lowered to the first revision that any of its subscriptions needs."""
-    prune_to = dict(dropped)
+    prune_to = dict(starts)
     budget = replica.store.background_budget()
     for subscription in _all_subscriptions(replica):
         topics = [topic for topic in prune_to if may_read(subscription, topic)]
@@ -84,7 +96,8 @@ async def _spare_subscriptions(replica: Replica, dropped: dict[bytes, int]) -> d
 async def _first_needed(replica: Replica, subscription: Subscription) -> int | None:
     """Return the oldest revision that the subscription needs, or None if it has been deleted."""
     queue = SUBSCRIPTION_QUEUE + subscription.name
-    progresses = await read_progress(replica, [queue], Horizon(), lookahead=0)  # an empty target searches no history
+    # With an empty horizon, everything after the offset counts as needed, which saves searching the history.
+    progresses = await read_progress(replica, [queue], Horizon(), lookahead=0)
     return progresses[0].first_needed if progresses else None
 
 

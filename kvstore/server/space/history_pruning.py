@@ -43,7 +43,11 @@ _NO_PRUNING: Final = Horizon()
 
 @final
 class HistoryPruner:
-    """Sets, reports and enforces the policy. The properties are named after the fields of the API."""
+    """Sets, reports and enforces the policy. The reports are named after the fields of the API.
+
+    `budget` is the policy, and `bytes` the history's size. `unread_bytes` is the limit on what subscriptions may keep
+    beyond the policy, and `held_bytes` is what they do keep.
+    """
 
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
@@ -51,7 +55,7 @@ class HistoryPruner:
         self._finder = HorizonFinder(replica.store)
         self.subscriptions = SubscriptionCatchUp(replica)  # for services that find a subscription's offset pruned
         self.holds = SubscriptionHolds(replica)
-        self._held = HeldBytes()  # the history that is kept only for subscriptions; only the leader knows it
+        self._held_sizes = HeldBytes()  # the history that is kept only for subscriptions; only the leader knows it
         self._logged_subscription: str | None = None  # the last subscription that was logged as blocking pruning
         self._warn_at = replica.now() + FIRST_WARNING_SECONDS
         if compacted := replica.store.versions_missing_until:
@@ -73,18 +77,25 @@ class HistoryPruner:
         if self._finder.measured_size is None:
             return written_bytes
         # The written bytes overstate the size once single prefixes have been pruned further than the rest.
-        return min(written_bytes, self._finder.measured_size.bytes + self._held.for_all_keys)
+        # The measured size leaves out what subscriptions hold. With that added it may be too high as well.
+        measured_bytes = self._finder.measured_size.bytes + self._held_sizes.for_all_keys
+        return min(written_bytes, measured_bytes)
 
     @property
     def held_bytes(self) -> int:
         """How much of the limit `unread_bytes` is in use."""
-        return self._held.against_limit
+        return self._held_sizes.against_limit
 
     @property
     def unread_bytes(self) -> int:
         """Maximum bytes of history that subscriptions can hold beyond the policy by not having read it."""
         state = self._replica.store.history
         return state.unread_bytes if state.HasField("unread_bytes") else self._default_bytes
+
+    @property
+    def _is_indexing(self) -> bool:
+        """Whether history that an earlier release compacted is still being indexed, so that its size is unknown."""
+        return bool(self._replica.store.versions_missing_until)
 
     @property
     def _default_bytes(self) -> int:
@@ -110,14 +121,18 @@ class HistoryPruner:
 
     async def measure_as_follower(self) -> None:
         """Keep the sizes current on a member that is not the leader."""
-        self._held = HeldBytes()
+        self._held_sizes = HeldBytes()
         await self._finder.measure(self._replica.store.pruned)
 
     async def prune(self, policy: HistoryBudget) -> None:
-        """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError."""
+        """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError.
+
+        For example, the history begins at 100 (`store.horizon`), and the policy would prune up to 900. Subscriptions
+        may hold it back to 500 (`floor`). If the slowest one needs 700, pruning up to 700 is `allowed`.
+        """
         store = self._replica.store
-        if store.versions_missing_until:
-            return  # what an earlier version compacted is still being indexed, so the history's size is unknown
+        if self._is_indexing:
+            return
 
         # First prune the messages that the limits of topics have dropped. Otherwise they would count against the
         # history's size limit, and other changes would be pruned in their place.
@@ -126,7 +141,7 @@ class HistoryPruner:
         bytes_before = self.bytes
         policy_horizon = await self._find_policy_horizon(policy)
         if not _prunes_more(policy_horizon, store.horizon):
-            self._held = HeldBytes()
+            self._held_sizes = HeldBytes()
             self._logged_subscription = None
             return
 
@@ -136,7 +151,7 @@ class HistoryPruner:
         if _prunes_more(allowed, store.horizon):
             await self._replica.propose_one(Op.HISTORY, _prune_command(allowed).SerializeToString())
             log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=bytes_before)
-        self._held = self.holds.measure_held(policy_horizon)
+        self._held_sizes = self.holds.measure_held(policy_horizon)
         self._log_slowest_subscription()
 
     def _log_slowest_subscription(self) -> None:
@@ -155,7 +170,8 @@ class HistoryPruner:
         policy_at_start = HistoryBudget()
         policy_at_start.CopyFrom(policy)
         horizon = await self._finder.find(policy_at_start, time_for_age_limits(self._replica))
-        return horizon if self.budget == policy_at_start else _NO_PRUNING
+        current_policy = self.budget
+        return horizon if current_policy == policy_at_start else _NO_PRUNING
 
     # A history without limits
 
@@ -165,7 +181,7 @@ class HistoryPruner:
         Returns 0 if the history has a limit or does not grow.
         """
         has_limit = self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
-        if has_limit or self._replica.store.versions_missing_until:
+        if has_limit or self._is_indexing:
             return 0
         bytes_per_day = daily_bytes(self._replica.store, time_for_age_limits(self._replica))
         if bytes_per_day <= 0:

@@ -1,7 +1,7 @@
 """Measures how much space the store and its queues use, and the backlogs of the prefixes that have a quota.
 
-A *backlog* is the size of the work that is still open: unfinished tasks, or messages that are not acknowledged. That of
-a topic includes the ids that it keeps to detect duplicate messages.
+A *backlog* is the size of the work that is still open: unfinished tasks, or messages that are not acknowledged. A
+topic's backlog also includes the ids that it keeps to detect duplicate messages.
 
 The leader measures the backlogs and proposes their sizes, and apply compares the last proposed size with the limit
 (state/prefix_quotas.py). Nothing is charged in advance, so a topic whose consumers keep up is never refused, but a
@@ -28,7 +28,7 @@ from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
 from kvstore.state.tasks.admission.quotas import backlog_bytes, finished_bytes
 from kvstore.state.tasks.commands.indexing import needs_step
-from kvstore.state.topics.quotas import backlogs
+from kvstore.state.topics.quotas import backlogs as subscription_backlogs
 
 REPORT_SECONDS: Final = 1.0  # minimum time between proposals, unless a backlog has crossed its limit
 
@@ -65,12 +65,14 @@ class Meter:
         """Return the sizes from which retention.py plans its deletions."""
         store = self._store
         ledger = self._replica.tasks.ledger
-        # At level 7, finished tasks share the limit of the backlog (old_levels.py).
+        # At exactly this level, finished tasks share the limit of the backlog (old_levels.py).
         finished_sizes = ledger.usage if store.feature_level == schema.LEVEL_TASK_INDEX else ledger.finished
         prefixes = {prefix for queue in queues for prefix in queue.prefixes}
+        current_key_bytes = store.live.keys
+        uncompacted_bytes = store.live.total  # the current keys and their old revisions
         return Usage(
-            live_bytes=store.live.keys + store.task_bytes,
-            old_bytes=store.live.total - store.live.keys,
+            live_bytes=current_key_bytes + store.task_bytes,
+            old_bytes=uncompacted_bytes - current_key_bytes,
             receipt_bytes=self._store_quota.receipt_bytes,
             has_alarm=self._store_quota.has_full_store_alarm,
             queues=queues,
@@ -88,8 +90,8 @@ class Meter:
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
-                large = is_large(self._replica, self._store_quota.limit_bytes, name)
-                queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, large))
+                has_large_tenant = is_large(self._replica, self._store_quota.limit_bytes, name)
+                queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, has_large_tenant))
             await budget.pause_if_spent()
         return queues
 
@@ -106,7 +108,8 @@ class Meter:
             if quota.HasField("uncounted"):
                 await self._replica.propose_one(Op.QUOTA, QuotaCommand(count=prefix).SerializeToString())
                 return True
-        if needs_step(self._replica.tasks.ledger.totals, self._store.feature_level):
+        has_tasks_to_index = needs_step(self._replica.tasks.ledger.totals, self._store.feature_level)
+        if has_tasks_to_index:
             await self._replica.propose_one(Op.TASK, TaskCommand(index=TasksIndex()).SerializeToString())
             return True
         return False
@@ -124,14 +127,15 @@ class Meter:
         for prefix in sorted(self._measured_prefixes(TOPIC_KEYS)):
             sizes[prefix] = await id_bytes(self._store, prefix, budget)
         if self._store.feature_level >= schema.LEVEL_TASK_INDEX:
-            sizes |= await backlogs(self._replica.tasks.ledger, self._measured_prefixes(SUBSCRIPTION_KEYS), budget)
+            prefixes = self._measured_prefixes(SUBSCRIPTION_KEYS)
+            sizes |= await subscription_backlogs(self._replica.tasks.ledger, prefixes, budget)
         self._scanned_bytes = sizes
         self.report_due.set()
 
     async def report(self) -> None:
         """Measure the backlogs, and propose those that have changed. Raises KvError."""
         is_report_time = self._replica.now() >= self._reported_at + REPORT_SECONDS
-        measurements = await self._topic_backlogs()
+        measurements = await self._topic_and_subscription_backlogs()
         measurements += await self._queue_backlogs()
         changed = self._changed_backlogs(measurements)
         if not changed or not self._replica.leads:
@@ -161,8 +165,8 @@ class Meter:
     def _has_crossed_limit(self, report: PrefixQuota) -> bool:
         return is_backlog_full(report) != is_backlog_full(self._store.quotas.prefixes[report.prefix])
 
-    async def _topic_backlogs(self) -> list[_Measurement]:
-        """Return the backlogs that `scan` has found. That of a topic also includes its unacknowledged messages."""
+    async def _topic_and_subscription_backlogs(self) -> list[_Measurement]:
+        """Return the backlogs that `scan` has found. For a topic, add its unacknowledged messages."""
         topic_prefixes = self._measured_prefixes(TOPIC_KEYS)
         message_bytes = await self._topics.measure(topic_prefixes)
         measurements = []
@@ -178,11 +182,11 @@ class Meter:
         ledger = self._replica.tasks.ledger
         queue_prefixes = self._measured_prefixes(QUEUE_KEYS)
         to_scan = frozenset() if ledger.totals.is_indexed else queue_prefixes
-        scanned_bytes = await self._unindexed.measure(to_scan)
+        unindexed_bytes = await self._unindexed.measure(to_scan)  # the index may be completed meanwhile
         measurements = []
         for prefix in sorted(queue_prefixes):
-            quota = PrefixQuota(prefix=prefix)
-            backlog = backlog_bytes(ledger, quota) if ledger.totals.is_indexed else scanned_bytes.get(prefix, 0)
+            quota = PrefixQuota(prefix=prefix)  # the next two calls need only a quota's prefix
+            backlog = backlog_bytes(ledger, quota) if ledger.totals.is_indexed else unindexed_bytes.get(prefix, 0)
             finished = finished_bytes(ledger, quota)
             measurements.append(_Measurement(prefix, max(backlog, 0), max(finished, 0)))  # reported sizes are unsigned
         return measurements

@@ -3,6 +3,8 @@
 The result is a *horizon*, which gives each key range the revision at which its history begins. For example, a policy
 keeps 1 GB, but only one day under logs/. Then logs/ is pruned by age first, and all keys are pruned only as far as the
 rest still exceeds 1 GB. `a.raised(b)` has the later of two horizons' revisions for each key.
+
+A *due* revision or horizon is the one before which a policy wants the history pruned.
 """
 
 from typing import final
@@ -21,9 +23,11 @@ from kvstore.server.replica import Replica
 def time_for_age_limits(replica: Replica) -> int:
     """Return the time against which age limits are checked.
 
-    Pruning cannot be undone, so this is the earlier of the cluster time and the agreed time (members/clocks.py).
+    Pruning cannot be undone, so this is never later than the time on which a majority of the voters' clocks agree.
     """
-    return min(replica.agreed_time(), replica.log_time() - read_offset(replica.store))
+    agreed_time = replica.agreed_time()
+    cluster_time = replica.log_time() - read_offset(replica.store)  # less what operators have set the clock back
+    return min(agreed_time, cluster_time)
 
 
 @final
@@ -46,14 +50,16 @@ class HorizonFinder:
         for_some_keys = for_prefixes.raised(for_counters)
         await self.measure(for_some_keys.raised(store.pruned))  # what is already pruned takes no space either
 
-        revision = self._revision_for_all_keys(policy, now, prunes_counters=for_counters.highest() > 0)
-        return for_some_keys.raised(Horizon(revisions=(revision,)))
+        prunes_counters = for_counters.highest() > 0  # revision 0 prunes nothing
+        revision = self._revision_for_all_keys(policy, self.measured_size, now, prunes_counters=prunes_counters)
+        for_all_keys = Horizon(revisions=(revision,))
+        return for_some_keys.raised(for_all_keys)
 
     async def measure(self, horizon: Horizon) -> None:
-        """Measure the history that would remain after pruning to the revisions in `horizon`.
+        """Set `measured_size` to the size of the history that would remain after pruning to `horizon`.
 
-        Nothing is measured if all keys are pruned to the same revision, or below LEVEL_TRANSACTIONS. At those levels,
-        pruning does not delete history records, so pruned changes still count towards the size.
+        It becomes None if the number of written bytes is accurate. That is so if all keys are pruned equally far. It is
+        also so below LEVEL_TRANSACTIONS, where pruning only some keys leaves the records of their changes on disk.
         """
         store = self._store
         size = None
@@ -63,24 +69,28 @@ class HorizonFinder:
             await size.measure(horizon)
         self.measured_size = size
 
-    def _revision_for_all_keys(self, policy: HistoryBudget, now: int, *, prunes_counters: bool) -> int:
+    def _revision_for_all_keys(
+        self, policy: HistoryBudget, measured_size: HistorySize | None, now: int, *, prunes_counters: bool
+    ) -> int:
         """Return the revision up to which the policy's limits on size and age prune every key."""
-        if self.measured_size is None or not policy.bytes:
+        if measured_size is None or not policy.bytes:
             return due_revision(self._store, policy, now)
 
-        # The increments of counters get a fraction of the limit on top, so that they do not push out other history.
+        # The increments of counters get 1/16 of the limit on top, so that they do not push out other history.
+        # Only the measured size needs this margin, since only it reflects the pruning of counters.
         margin = policy.bytes // SPARED_PARTS if prunes_counters else 0
-        by_size = self._revision_by_size(self.measured_size, policy.bytes, margin, now)
+        by_size = self._revision_by_size(measured_size, policy.bytes, margin, now)
         return max(by_size, self._revision_by_age(policy, now))
 
     def _revision_by_size(self, measured_size: HistorySize, limit: int, margin: int, now: int) -> int:
         """Both the written bytes and the measured size may be too high, so use the one that prunes less."""
-        by_written_bytes = due_revision(self._store, HistoryBudget(bytes=limit), now)
+        size_limit_only = HistoryBudget(bytes=limit)
+        by_written_bytes = due_revision(self._store, size_limit_only, now)
         by_measured_size = measured_size.due_revision(limit + margin)
         return min(by_written_bytes, by_measured_size)
 
     def _revision_by_age(self, policy: HistoryBudget, now: int) -> int:
-        age_limits = HistoryBudget()
-        age_limits.CopyFrom(policy)
-        age_limits.ClearField("bytes")
-        return due_revision(self._store, age_limits, now)
+        age_limits_only = HistoryBudget()
+        age_limits_only.CopyFrom(policy)
+        age_limits_only.ClearField("bytes")
+        return due_revision(self._store, age_limits_only, now)

@@ -1,9 +1,10 @@
 """Keeps one team's writes from pruning the unread messages of another.
 
-A subscription *holds* the history that it has not read. A `Horizon` has a revision for each key range. Two matter here:
+A subscription *holds* the history that it has not read. A `Horizon` gives each key range the revision before which
+its history is pruned. Two horizons matter here:
 
     policy_horizon   how far the retention policy would prune if nothing were held
-    floor            how far even held history is pruned, because the writes to all keys exceed the limit for it
+    floor            how far even held history is pruned, so that it stays within the limit on unread history
 
 For example, that limit is 2 GB. Team a has 1 MB of unread messages under a/, and team b then writes 3 GB, so the floor
 passes the messages of team a. But if a/ has a quota, that prefix is *exempt* from the floor, and only its own 1 MB
@@ -34,8 +35,15 @@ class Hold(NamedTuple):
 
     @property
     def span(self) -> tuple[int, bytes, bytes | None]:
-        """The hold in the form that `Horizon.held` takes."""
+        """The hold in the form that `Horizon.held` takes, which lowers a horizon to spare it."""
         return self.revision, self.low, self.high
+
+
+def _split_ranges(horizon: Horizon, edges: set[bytes]) -> Horizon:
+    """Return a horizon with the same revision for every key, in which a new range begins at each of the edges."""
+    first_keys = tuple(sorted({*horizon.keys, *edges}))
+    revisions = tuple(horizon.at(key) for key in first_keys)
+    return Horizon(first_keys, revisions)
 
 
 @final
@@ -74,7 +82,8 @@ class PrefixHolds:
     ) -> None:
         """Decide anew which prefixes are exempt: those that hold the fewest bytes, up to `bytes_max` in all."""
         candidates: dict[bytes, list[Hold]] = {}
-        if bytes_max and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
+        allows_exemptions = bytes_max != 0
+        if allows_exemptions and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
             candidates = await self._holds_below_floor(holds, floor)
 
         first_revisions = {}
@@ -93,18 +102,17 @@ class PrefixHolds:
     def exempt_holds(self) -> list[Hold]:
         return [hold for holds in self._exempt.values() for hold in holds]
 
-    def spare_exempt(self, horizon: Horizon, *, split_at: Sequence[bytes] = ()) -> Horizon:
+    def lower_for_exempt_holds(self, horizon: Horizon, *, split_at: Sequence[bytes] = ()) -> Horizon:
         """Return `horizon`, lowered so that it prunes nothing that the exempt prefixes hold.
 
         A hold lowers every key range that it overlaps. So the ranges are first split at the edges of the exempt
         prefixes and at the keys `split_at`, which keeps a hold from affecting other keys.
         """
-        edges = {*horizon.keys, *split_at}
+        edges = set(split_at)
         for prefix in self._exempt:
             edges.add(prefix)
             edges.add(schema.after(prefix))
-        first_keys = tuple(sorted(edges))
-        split_horizon = Horizon(first_keys, tuple(map(horizon.at, first_keys)))
+        split_horizon = _split_ranges(horizon, edges)
         return split_horizon.held([hold.span for hold in self.exempt_holds()])
 
     async def _holds_below_floor(self, holds: Sequence[Hold], floor: Horizon) -> dict[bytes, list[Hold]]:
@@ -142,7 +150,9 @@ class PrefixHolds:
             if changes is None or changes.first_revision > first_revision:  # a window cannot move back
                 changes = _PrefixChanges(first_revision)
             self._changes[prefix] = changes
-            missing_revisions = changes.advance(first_revision, policy_horizon.highest(prefix, schema.after(prefix)))
+
+            end_revision = policy_horizon.highest(prefix, schema.after(prefix))
+            missing_revisions = changes.advance(first_revision, end_revision)
             scans[missing_revisions].add(prefix)
 
         budget = self._store.background_budget()
@@ -150,7 +160,7 @@ class PrefixHolds:
             await self._count_revisions(revisions, prefixes, budget)
 
     async def _count_revisions(self, revisions: range, prefixes: set[bytes], budget: Budget) -> None:
-        """Count each change in these revisions for those of the prefixes that its key has."""
+        """Add the size of each change in these revisions to every prefix with which its key begins."""
         lengths = {len(prefix) for prefix in prefixes}
         first_row = schema.event_from(revisions.start)
         end_row = schema.event_from(revisions.stop)

@@ -39,11 +39,11 @@ class Quota:
         self._alarms = alarms
         self.limit_bytes = replica.config.quota_backend_bytes or DEFAULT_BYTES  # negative if there is no quota
         self.reclaims = replica.config.auto_compaction_at_quota and self.limit_bytes > 0  # frees space by itself
-        self._receipt_bytes_max = max(slack_bytes(self.limit_bytes), 0)
+        self._receipt_bytes_max = max(slack_bytes(self.limit_bytes), 0)  # 0 without a quota
         self._request_bytes_max = replica.config.max_request_bytes + PUT_OVERHEAD
 
         self.used_bytes = self._measure_used_bytes()  # as of the last applied batch
-        self.tight = self._could_one_request_fill()  # only while this is true must calls pass through `admit`
+        self.tight = self._could_one_request_fill()  # nearly full; only then must calls pass through `admit`
 
         self._own_alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
         # Whether the store has needed reclaiming while our alarm was active. Only such an alarm is disarmed once there
@@ -54,7 +54,7 @@ class Quota:
 
     @property
     def flag(self) -> int:
-        """The effective value of the flag --quota-backend-bytes."""
+        """The same as `limit_bytes`. Services and metrics read --quota-backend-bytes under this name."""
         return self.limit_bytes
 
     @flag.setter
@@ -64,7 +64,8 @@ class Quota:
     @property
     def stored_bytes(self) -> int:
         """The whole size: current keys, old revisions that are not compacted, tasks and receipts."""
-        return self._replica.store.live.total + self._replica.store.task_bytes + self.receipt_bytes
+        key_and_revision_bytes = self._replica.store.live.total
+        return key_and_revision_bytes + self._replica.store.task_bytes + self.receipt_bytes
 
     @property
     def receipt_bytes(self) -> int:
@@ -86,7 +87,8 @@ class Quota:
         if not self.reclaims:
             return self.stored_bytes
         store = self._replica.store
-        return store.live.keys + store.task_bytes
+        current_key_bytes = store.live.keys
+        return current_key_bytes + store.task_bytes
 
     def _could_one_request_fill(self) -> bool:
         if self.limit_bytes <= 0:
@@ -105,8 +107,8 @@ class Quota:
                 self.has_full_store_alarm = self._own_alarm in self._alarms.active  # it may have been disarmed
             return
 
-        # The log's replay after a restart may have activated the alarm.
-        self._note_cause_of_alarm(self.needs_reclaiming)
+        # An alarm can become active without `_raise_alarm`, as in the log's replay. Its cause must be noted too.
+        self._update_full_store_alarm(self.needs_reclaiming)
 
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
@@ -150,12 +152,13 @@ class Quota:
         needed_reclaiming = self.needs_reclaiming
 
         def raised() -> None:
-            self._note_cause_of_alarm(needed_reclaiming)
+            self._update_full_store_alarm(needed_reclaiming)
             done()
 
         self._alarms.raise_alarm(AlarmType.NOSPACE, self._replica.member_id, raised)
 
-    def _note_cause_of_alarm(self, needed_reclaiming: bool) -> None:
+    def _update_full_store_alarm(self, needed_reclaiming: bool) -> None:
+        """`has_full_store_alarm` is set when our alarm meets a full store, and stays set until the alarm ends."""
         if self._own_alarm not in self._alarms.active:
             self.has_full_store_alarm = False
         elif needed_reclaiming:

@@ -9,6 +9,8 @@
 
 The cluster deletes nothing else, except what was given a lifetime: keys with a TTL or a lease, and finished tasks after
 their `keep`. The plan says what goes and how much. jobs.py passes each part to the module that finds its rows.
+
+A *tenant* is the owner of some queues: all queues under a prefix with a quota, or else a single queue.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,8 +29,8 @@ TASK_TARGET_SHARE: Final = 0.7
 # Topic keys are deleted until the store has shrunk to this share. It is lower than the target for tasks, because each
 # round reads all topic keys and so should be rare.
 TOPIC_TARGET_SHARE: Final = 0.6
-# Above this share, a team that has a large part of the store (tenants.py) loses all its prunable tasks, however few.
-# Otherwise they could hold the store at a size at which reserve.py refuses that team's new results.
+# Above this share, a tenant that fills much of the store (`is_large`) loses all its prunable tasks, however few.
+# Otherwise its old results could keep the store so full that its new results are refused.
 CROWDED_SHARE: Final = 0.88
 
 RECENT_SHARE: Final = 0.25  # the share of the free space in which a compaction keeps recent revisions for watchers
@@ -76,7 +78,8 @@ def plan(usage: Usage, policies: Policies) -> Deletions:
     """
     task_bytes = cuts_for_limits(usage.queues, usage.finished_bytes, policies.max_finished_bytes)
     quota = policies.store_quota_bytes
-    if not quota or usage.stored_bytes < HIGH_SHARE * quota:
+    if not quota or _has_room(usage.stored_bytes, quota):
+        # The store needs no space, so only the limits that users have set apply.
         return Deletions(history=policies.history, topics=policies.topics, task_bytes=task_bytes)
 
     for queue, size in _task_bytes_to_free(usage, quota).items():
@@ -96,21 +99,28 @@ def slack_bytes(quota: int) -> int:
     return quota // 16
 
 
+def _has_room(size: int, quota: int) -> bool:
+    """Whether a store of this size is not nearly full."""
+    return size < HIGH_SHARE * quota
+
+
 def _recent_bytes(usage: Usage, quota: int) -> int:
     """Return how many bytes of recent revisions a compaction leaves for watchers."""
     return int(RECENT_SHARE * max(quota - usage.live_bytes, 0))
 
 
 def _is_compaction_enough(usage: Usage, quota: int) -> bool:
-    return usage.live_bytes + _recent_bytes(usage, quota) < HIGH_SHARE * quota
+    """Whether a compaction makes lasting room: even once the recent revisions have grown to their full share."""
+    return _has_room(usage.live_bytes + _recent_bytes(usage, quota), quota)
 
 
 def _old_bytes_kept(usage: Usage, quota: int) -> int | None:
-    """Return how many bytes of old revisions a compaction should keep, or None if none is worthwhile."""
-    if not usage.has_alarm and usage.old_bytes <= slack_bytes(quota):
+    """Return how many bytes of old revisions a compaction should keep, or None for no compaction."""
+    is_worthwhile = usage.has_alarm or usage.old_bytes > slack_bytes(quota)
+    if not is_worthwhile:
         return None
-    can_disarm = usage.has_alarm and usage.live_bytes < HIGH_SHARE * quota
-    if can_disarm and not _is_compaction_enough(usage, quota):
+    would_full_compaction_end_alarm = usage.has_alarm and _has_room(usage.live_bytes, quota)
+    if would_full_compaction_end_alarm and not _is_compaction_enough(usage, quota):
         return 0  # the recent revisions alone would keep the alarm active
     return _recent_bytes(usage, quota)
 
@@ -123,6 +133,7 @@ def _topic_key_bytes_to_free(usage: Usage, quota: int) -> int:
 
 
 def _size_after_compaction(usage: Usage, quota: int) -> int:
+    """Return the store's size right after the planned compaction, including the receipts."""
     old_bytes_kept = _old_bytes_kept(usage, quota)
     if old_bytes_kept is None:
         return usage.stored_bytes
@@ -132,7 +143,7 @@ def _size_after_compaction(usage: Usage, quota: int) -> int:
 def _task_bytes_to_free(usage: Usage, quota: int) -> dict[str, int]:
     """Return, by queue, how many bytes of finished tasks must go to make room in the store."""
     stored_bytes = _size_after_compaction(usage, quota)
-    if stored_bytes < HIGH_SHARE * quota:
+    if _has_room(stored_bytes, quota):
         return {}
 
     prunable_bytes = sum([queue.prunable_bytes for queue in usage.queues])

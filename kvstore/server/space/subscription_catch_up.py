@@ -16,7 +16,8 @@ from kvstore.server.space.subscription_progress import deferred_revisions, first
 from kvstore.state.topics.gaps import resume_revision
 from kvstore.state.topics.offsets import offset_of
 
-_HISTORY_START: Final = 0  # in place of a revision: wherever the history begins
+_HISTORY_START: Final = 0  # in place of a revision: wherever the history begins, which is never behind
+_INCLUDE_FIRST_KEPT: Final = 1  # a lookahead of one revision, since a change there can reveal a pruned one
 
 CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: a subscription changed while it was being checked")
 
@@ -34,12 +35,12 @@ class SubscriptionCatchUp:
         first_kept = first_kept_revision(store.horizon, subscription)
         next_revisions = [resume_revision(subscription, offset_of(store, subscription))]
         next_revisions += deferred_revisions(subscription)  # slow keys have offsets of their own
-        return any(_HISTORY_START < revision < first_kept for revision in next_revisions)
+        return any(revision < first_kept for revision in next_revisions if revision > _HISTORY_START)
 
     async def catch_up(self, queue: str) -> None:
         """Advance a subscription past pruned revisions, and record any gap. Raises KvError.
 
-        Concurrent calls share one search.
+        Concurrent calls are served together, so that the history is read only once.
         """
         self._queues_to_catch_up.add(queue)
         async with self._catching_up:
@@ -47,13 +48,19 @@ class SubscriptionCatchUp:
                 await self._catch_up_all()
         subscription = self._replica.tasks.ledger.subscriptions.get(queue)
         if subscription is not None and self.is_behind(subscription):
+            # A seek or another pruning came in between, so the move was ignored or is outdated. The caller can retry.
             raise CHANGED.fresh()
 
     async def _catch_up_all(self) -> None:
+        """Move all waiting subscriptions to the *horizon*, which is where the history begins.
+
+        First search the store for changes that they have missed. Then propose a *check* for each: a log record with the
+        revisions that it skips, and with its gap, if it has one.
+        """
         queues = self._queues_to_catch_up
         self._queues_to_catch_up = set()
         horizon = self._replica.store.horizon
-        progresses = await read_progress(self._replica, queues, horizon, lookahead=1)  # search the horizon itself too
+        progresses = await read_progress(self._replica, queues, horizon, lookahead=_INCLUDE_FIRST_KEPT)
         if can_record_checks(self._replica):
             await record_checks(self._replica, progresses, horizon, target=horizon)
         else:  # an older feature level can only move the offsets

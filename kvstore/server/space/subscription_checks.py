@@ -1,7 +1,7 @@
 """Records in the log what a pruning means for each subscription, before the pruning itself is proposed.
 
-A `SubscriptionCheck` is a record that lets a subscription skip revisions. For example, a subscription would resume at
-revision 100, and the history is about to be pruned up to 500:
+A *check* (`SubscriptionCheck`) is a log record that says: these revisions have been checked, so the subscription may
+skip them. For example, a subscription would resume at revision 100, and the history will be pruned up to 500:
 
     its next change is at 700   the check skips to 700, and nothing is lost
     its next change is at 300   the check skips to 500, and has a *gap* from 300 to 499, of which the consumer is told
@@ -48,7 +48,7 @@ ITEMS_MAX: Final = 1000  # maximum number of checks and pruned messages per requ
 
 class _Removal(NamedTuple):
     task_id: str
-    cost: int  # how many messages apply has to touch
+    cost: int  # the number of messages that are changed when this removal is applied
 
 
 def can_record_checks(replica: Replica) -> bool:
@@ -79,6 +79,11 @@ async def record_checks(
 
 
 def _should_skip_ahead(progress: Progress, target: Horizon) -> bool:
+    """Whether the subscription holds back pruning with revisions that have nothing for it.
+
+    If it resumes at 100 and its next change is at 700, every pruning towards a target of 900 would otherwise search the
+    revisions in between again.
+    """
     is_behind_target = progress.resume_revision < first_kept_revision(target, progress.subscription)
     return is_behind_target and progress.resume_revision < progress.first_unread
 
@@ -90,7 +95,7 @@ async def move_groups(replica: Replica, progresses: Sequence[Progress], horizon:
     is then visible only in the list of groups.
     """
     for progress in progresses:
-        group = progress.subscription
+        group = progress.subscription  # a consumer group is a subscription that several consumers share
         first_kept = first_kept_revision(horizon, group)
         if progress.resume_revision >= first_kept:
             continue
@@ -118,33 +123,33 @@ def _new_check(progress: Progress, skip_to: int) -> SubscriptionCheck:
 async def _record_gap(replica: Replica, progress: Progress, first_kept: int) -> None:
     """Record that a subscription loses its changes before `first_kept`, and remove them from its queue."""
     messages = await queued_messages(replica.store, progress.subscription.name, replica.store.budget())
-    # A message on which a consumer is working may be allowed to stay.
+    # A message on which a consumer is working stays, unless the retention policy prunes it (`retention_floor`).
     candidates = removable_messages(messages, progress.retention_floor)
     lost = [message.delivery for message in candidates if message.revision < first_kept]
-    first_step, *later_steps = _steps(lost)
+    first_batch, *later_batches = _removal_batches(lost)
 
     check = _new_check(progress, skip_to=max(progress.first_unread, first_kept))
     check.gap.CopyFrom(Gap(first_revision=progress.first_pending, last_revision=first_kept - 1))
-    check.pruned.extend(first_step)
+    check.pruned.extend(first_batch)
     await _propose(replica, [check])
     _log_gap(progress, first_kept)
 
     gap_count = progress.subscription.gaps + 1  # including the gap that has just been recorded
-    for task_ids in later_steps:
+    for task_ids in later_batches:
         await _propose(replica, [SubscriptionCheck(queue=check.queue, id=check.id, gaps=gap_count, pruned=task_ids)])
 
 
-def _steps(lost: list[Delivery]) -> list[list[str]]:
-    """Divide the removal of messages into one or more steps of about ITEMS_MAX, and return each step's task ids."""
-    steps: list[list[str]] = [[]]
-    step_cost = 0
+def _removal_batches(lost: list[Delivery]) -> list[list[str]]:
+    """Return the messages' task ids in one or more batches, each of which costs about ITEMS_MAX at most."""
+    batches: list[list[str]] = [[]]
+    batch_cost = 0
     for removal in _ordered_removals(lost):
-        if steps[-1] and step_cost + removal.cost > ITEMS_MAX:
-            steps.append([])
-            step_cost = 0
-        steps[-1].append(removal.task_id)
-        step_cost += removal.cost
-    return steps
+        if batches[-1] and batch_cost + removal.cost > ITEMS_MAX:
+            batches.append([])
+            batch_cost = 0
+        batches[-1].append(removal.task_id)
+        batch_cost += removal.cost
+    return batches
 
 
 def _ordered_removals(lost: list[Delivery]) -> list[_Removal]:
@@ -165,7 +170,7 @@ def _ordered_removals(lost: list[Delivery]) -> list[_Removal]:
 
 def _revision_of(delivery: Delivery) -> int:
     task_id = delivery.item
-    return message_revision(task_id) or 0
+    return message_revision(task_id) or 0  # the id of a message always has a revision
 
 
 async def _propose(replica: Replica, checks: list[SubscriptionCheck]) -> None:

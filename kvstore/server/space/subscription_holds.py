@@ -10,6 +10,7 @@ For example, the retention policy wants to prune up to revision 900, and the flo
     700 and later             700
     300 and later             500, and the subscription gets a *gap* from 300 to 499
 
+A prefix with a quota can be *exempt* from the floor, so that other teams' writes cause it no gap (prefix_holds.py).
 subscription_progress.py finds what each subscription needs, and subscription_checks.py records the gaps.
 """
 
@@ -64,24 +65,26 @@ class SubscriptionHolds:
         If KvError is raised, nothing may be pruned.
         """
         replica = self._replica
-        bare_offsets = await unregistered(replica.store, replica.tasks.ledger)
-        ids_by_queue = {queue: subscription.id for queue, subscription in replica.tasks.ledger.subscriptions.items()}
+        bare_offsets = await unregistered(replica.store, replica.tasks.ledger)  # offsets without a subscription
+        # The ids later reveal which subscriptions were created or moved during the awaits below.
+        ids_at_start = {queue: subscription.id for queue, subscription in replica.tasks.ledger.subscriptions.items()}
         target = self._after_pruning_to(policy_horizon)
-        progresses = await read_progress(replica, ids_by_queue.keys(), target, lookahead=LOOKAHEAD, floor=floor)
+        progresses = await read_progress(replica, ids_at_start.keys(), target, lookahead=LOOKAHEAD, floor=floor)
 
         holds = [_hold_from(progress.first_needed, progress.subscription) for progress in progresses]
+        # Only these holds can be exempt. `_prefix_holds` keeps its choice for `_allowed_horizon` and `measure_held`.
         await self._prefix_holds.choose_exempt(holds, policy_horizon, floor, prefix_bytes_max)
         holds += self._holds_of_bare_offsets(bare_offsets)
-        holds += self._holds_of_changed_subscriptions(ids_by_queue)
+        holds += self._holds_of_changed_subscriptions(ids_at_start)
 
         allowed = self._allowed_horizon(holds, policy_horizon, floor)
         self.slowest = _slowest_subscription(holds, policy_horizon)
-        await self._record_losses(progresses, allowed, policy_horizon)
+        await self._record_gaps(progresses, allowed, policy_horizon)
         return allowed
 
     def measure_held(self, policy_horizon: Horizon) -> HeldBytes:
         """Return how much history before `policy_horizon` the last pruning has kept."""
-        without_exempt = self._prefix_holds.spare_exempt(policy_horizon)  # so that no byte is counted twice
+        without_exempt = self._prefix_holds.lower_for_exempt_holds(policy_horizon)  # so that no byte is counted twice
         return HeldBytes(
             for_all_keys=held_bytes(self._replica.store, without_exempt), for_prefixes=self._prefix_holds.exempt_bytes
         )
@@ -112,15 +115,16 @@ class SubscriptionHolds:
         """Lower the policy's horizon for the holds. Only those of exempt prefixes lower it beyond the floor."""
         exempt_holds = set(self._prefix_holds.exempt_holds())
         ordinary_holds = [hold.span for hold in holds if hold not in exempt_holds]
-        sparing_holds = policy_horizon.held(ordinary_holds)
-        stopped_at_floor = sparing_holds.raised(floor)
-        return self._prefix_holds.spare_exempt(stopped_at_floor, split_at=policy_horizon.keys)
+        lowered_for_holds = policy_horizon.held(ordinary_holds)
+        stopped_at_floor = lowered_for_holds.raised(floor)  # the later of the two
+        return self._prefix_holds.lower_for_exempt_holds(stopped_at_floor, split_at=policy_horizon.keys)
 
-    async def _record_losses(self, progresses: list[Progress], allowed: Horizon, policy_horizon: Horizon) -> None:
+    async def _record_gaps(self, progresses: list[Progress], allowed: Horizon, policy_horizon: Horizon) -> None:
         """Record the gaps, and let idle subscriptions skip the revisions that the policy wants to prune."""
         if can_record_checks(self._replica):  # older feature levels have no such records
             new_horizon = self._after_pruning_to(allowed)
-            await record_checks(self._replica, progresses, new_horizon, target=policy_horizon.raised(new_horizon))
+            horizon_without_holds = policy_horizon.raised(new_horizon)
+            await record_checks(self._replica, progresses, new_horizon, target=horizon_without_holds)
 
 
 def _hold_from(revision: int, subscription: Subscription) -> Hold:

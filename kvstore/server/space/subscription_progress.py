@@ -11,6 +11,9 @@ refer to the history, so they need it too. For example:
 
 A *horizon* is the revision at which the history begins, which may differ by key range. Two things move it: the
 cluster's *retention policy*, and the *limits of a topic* on the number, size or age of its own messages.
+
+Pruning tries to spare `first_needed`, but the subscription is told of a loss only if pruning passes `first_pending`. A
+queued message is *removable* unless a consumer is working on it. Below `retention_floor`, even such a message is.
 """
 
 from collections.abc import Collection
@@ -44,7 +47,7 @@ class Progress:
     offset: Place
     resume_revision: int  # where reading would continue
     first_unread: int  # no unread change is older than this
-    first_pending: int  # the oldest change that is unread, or is queued and could be removed from the queue
+    first_pending: int  # the oldest change that is unread, or is queued and removable
     first_needed: int  # the oldest change that is unread, queued or a dead letter
     retention_floor: int  # the retention policy prunes the changes before this, even if they are unread
 
@@ -59,6 +62,7 @@ async def read_progress(
     floor: how far the history is about to be pruned even if it is unread.
     """
     store = replica.store
+    # A topic's limits never take a message from a working consumer, so they are no part of the floor.
     retention_floors = _without_topic_limits(floor.raised(store.horizon))  # the later of the two, for each key
     budget = store.background_budget()
     search_end = _search_end(store, target, lookahead)
@@ -86,6 +90,7 @@ def _without_topic_limits(horizon: Horizon) -> Horizon:
 
 
 def _search_end(store: MvccStore, target: Horizon, lookahead: int) -> int:
+    """Return the revision before which the search ends. It covers all that the policy or a topic's limits drop."""
     latest_target = max([target.highest(), *target.topics.values()])
     return min(latest_target + lookahead, store.current_revision + 1)
 
@@ -114,6 +119,7 @@ def _first_unread(store: MvccStore, search: Search, search_end: int) -> int:
 
     # The search began in pruned history, where only the newest put of each key is left. If there is any trace of a
     # lost change, its revision is unknown, so everything from the start of the search counts as unread.
+    # For example, the search began at 100, and the history begins at 500. A put at 300 may have replaced one at 150.
     first_kept = first_kept_revision(store.horizon, search.subscription)
     found_pruned_change = found_revision < first_kept
     # A put in the first kept revision replaces its key's older put, which would have been the trace.
@@ -144,7 +150,8 @@ async def _progress_of(
 
     first_pending = min(unread_revisions + removable_revisions)
     first_needed = min(unread_revisions + queued_revisions)
-    if queue is not None and queue.row.dead:
+    has_dead_letters = queue is not None and queue.row.dead
+    if has_dead_letters:
         older_letter = await oldest_dead_letter(store, subscription.name, range(first_kept, first_needed), budget)
         if older_letter is not None:
             first_needed = older_letter

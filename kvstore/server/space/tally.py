@@ -18,6 +18,7 @@ from kvstore.mvcc.reads.search import EventSearch
 from kvstore.mvcc.store import MvccStore
 
 PRECISION: Final = 1024  # number of newest messages counted exactly; older counts are accurate to 1/PRECISION
+_THINNING_FACTOR: Final = 4  # a series is thinned out whenever it has grown by this many times PRECISION
 
 
 class _Point(NamedTuple):
@@ -47,7 +48,7 @@ class Series:
         self._points.append(_Point(row, self._added_messages, self._added_bytes))
         self._added_messages += 1
         self._added_bytes += size
-        if self._added_messages % (4 * PRECISION) == 0:
+        if self._added_messages % (_THINNING_FACTOR * PRECISION) == 0:
             self._thin_out()
 
     def _thin_out(self) -> None:
@@ -62,7 +63,8 @@ class Series:
         for point, next_point in pairwise(self._points[1:]):
             gap_without_point = next_point.messages_before - kept[-1].messages_before
             newer_messages = self._added_messages - next_point.messages_before
-            if gap_without_point * PRECISION > newer_messages:
+            allowed_gap = newer_messages // PRECISION
+            if gap_without_point > allowed_gap:
                 kept.append(point)
         self._points = [*kept, self._points[-1]]
 
@@ -78,11 +80,11 @@ class Series:
         return self._added_bytes - self._points[0].bytes_before if self._points else 0
 
     def first_to_keep(self, max_messages: int, max_bytes: int) -> int:
-        """Return the latest revision from which the topic still reaches one of the limits, or 0 if it reaches neither.
+        """Return the revision of the oldest message that the limits keep, or 0 if the topic reaches neither limit.
 
-        A limit of 0 means no limit.
+        With messages at the revisions 5, 7 and 9, and `max_messages` 2, that is 7. A limit of 0 means no limit.
         """
-        # From each of the points [0, end), the remaining messages still reach a limit.
+        # The first `end` points have no more than the excess before them. The last of them becomes the start.
         end = 0
         if max_messages:
             excess_messages = self._added_messages - max_messages
@@ -166,9 +168,14 @@ class Tally:
 
 
 def _is_dropped_by_limit(store: MvccStore, key: bytes, revision: int) -> bool:
-    """Whether the limits of its topic have already dropped a message whose event is still on disk."""
+    """Whether the limits of its topic have already dropped a message whose event is still on disk.
+
+    before history_start          not dropped: pruning has left this event because it is its key's value
+    before first_kept_by_limits   dropped, and about to leave the disk
+    from then on                  not dropped
+    """
     history_start = store.horizon.at(key)
     if revision < history_start:
-        return False  # an event that outlives the history is its key's value, which still takes space
+        return False
     first_kept_by_limits = store.pruned.at(key)
     return revision < first_kept_by_limits

@@ -4,6 +4,10 @@ For example, a topic has the messages 1 to 9. Its slowest consumer group has rea
 The backlog is then the *unread* messages 7 to 9, plus the *queued* message 4.
 
 A message is stored as the *event* of a put. The rows of events sort by revision, so offsets are compared as rows.
+
+The `Tally` has a *series* for each pair of a quota's prefix and a topic: the sizes of those messages, in order.
+
+The ids by which a topic detects duplicates also count towards its backlog, and `id_bytes` measures them.
 """
 
 from collections import Counter
@@ -31,9 +35,9 @@ from kvstore.state.topics.selection import may_read
 _AFTER_ALL_EVENTS: Final = schema.after(schema.EVENT)
 
 
-class _Offset(NamedTuple):
+class _Reader(NamedTuple):
     subscription: Subscription
-    row: bytes  # the event row of its first unread message
+    first_unread_row: bytes
 
 
 class _Message(NamedTuple):
@@ -56,30 +60,30 @@ class TopicBacklogs:
     async def measure(self, prefixes: frozenset[bytes]) -> Counter[bytes]:
         """Return the bytes under each prefix that some subscription has not acknowledged."""
         budget = self._store.budget()
-        offsets = await self._offsets(prefixes, budget)
+        readers = await self._readers(prefixes, budget)
         end = schema.event_from(self._store.current_revision + 1)
-        await self._update_tally(prefixes, offsets, end)
+        await self._update_tally(prefixes, readers, end)
 
-        first_unread = await self._drop_read_messages(offsets, budget)
-        unread_sizes = await self._unread_sizes(budget)
+        first_unread = await self._trim_tally_to_unread(readers, budget)
+        unread_sizes = await self._tallied_sizes(budget)
 
-        await self._update_queued([offset.subscription.name for offset in offsets], budget)
+        await self._update_queued([reader.subscription.name for reader in readers], budget)
         queued_sizes = await self._queued_sizes(first_unread, end, budget)
         return unread_sizes + queued_sizes
 
-    async def _drop_read_messages(self, offsets: list[_Offset], budget: Budget) -> dict[SeriesKey, bytes]:
+    async def _trim_tally_to_unread(self, readers: list[_Reader], budget: Budget) -> dict[SeriesKey, bytes]:
         """Make each series of the tally begin at the offset of its slowest subscription, and return those rows."""
         first_unread = {}
         for series_key, series in self._tally.series.items():
             # A quota's prefix may cover several topics, or only some keys of one topic.
             narrower_prefix = max(series_key.prefix, series_key.topic, key=len)
-            rows = [offset.row for offset in offsets if may_read(offset.subscription, narrower_prefix)]
+            rows = [reader.first_unread_row for reader in readers if may_read(reader.subscription, narrower_prefix)]
             first_unread[series_key] = min(rows, default=_AFTER_ALL_EVENTS)  # without subscribers, nothing is unread
             series.drop_before(first_unread[series_key])
             await budget.pause_if_spent()
         return first_unread
 
-    async def _unread_sizes(self, budget: Budget) -> Counter[bytes]:
+    async def _tallied_sizes(self, budget: Budget) -> Counter[bytes]:
         sizes: Counter[bytes] = Counter()
         for series_key, series in self._tally.series.items():
             sizes[series_key.prefix] += series.total_bytes
@@ -98,24 +102,24 @@ class TopicBacklogs:
             await budget.pause_if_spent()
         return sizes
 
-    async def _offsets(self, prefixes: frozenset[bytes], budget: Budget) -> list[_Offset]:
-        """Return the offsets of the subscriptions that read messages under any of the prefixes."""
+    async def _readers(self, prefixes: frozenset[bytes], budget: Budget) -> list[_Reader]:
+        """Return the subscriptions that read messages under any of the prefixes."""
         if not prefixes:
             return []
-        offsets = []
+        readers = []
         for subscription in list(self._replica.tasks.ledger.subscriptions.values()):
             receives_puts = subscription.kind != Change.DELETE
             if receives_puts and any(may_read(subscription, prefix) for prefix in prefixes):
-                offsets.append(_Offset(subscription, self._first_unread_row(subscription)))
+                readers.append(_Reader(subscription, self._first_unread_row(subscription)))
             await budget.pause_if_spent()
-        return offsets
+        return readers
 
-    async def _update_tally(self, prefixes: frozenset[bytes], offsets: list[_Offset], end: bytes) -> None:
+    async def _update_tally(self, prefixes: frozenset[bytes], readers: list[_Reader], end: bytes) -> None:
         """Count the new messages. If the prefixes or the subscriptions have changed, recount from the oldest offset."""
-        ids = [offset.subscription.id for offset in offsets]
+        ids = [reader.subscription.id for reader in readers]
         is_outdated = prefixes != self._tally.prefixes or ids != self._tallied_subscription_ids
-        if is_outdated or not offsets:  # without subscriptions, a new tally skips the messages instead of reading them
-            rows = [offset.row for offset in offsets]
+        if is_outdated or not readers:  # without subscriptions, a new tally skips the messages instead of reading them
+            rows = [reader.first_unread_row for reader in readers]
             self._tally = Tally(prefixes, start=min([end, *rows]))
             self._tallied_subscription_ids = ids
         await self._tally.catch_up(self._store)
@@ -128,10 +132,11 @@ class TopicBacklogs:
         next_row = max(row_after(offset), resume_row)
 
         # A key whose messages are processed slowly is deferred: it has its own offset, behind that of the subscription.
-        deferred_rows = [row_after(key.place) for key in subscription.deferred]
+        deferred_rows = [row_after(key.place) for key in subscription.deferred]  # `place` is that offset
         oldest_row = min([next_row, *deferred_rows])
 
-        history_start = self._store.horizon.highest(*range_bounds(subscription.key, subscription.range_end))
+        low, high = range_bounds(subscription.key, subscription.range_end)
+        history_start = self._store.horizon.highest(low, high)  # the first revision that is kept for all its keys
         return max(oldest_row, schema.event_from(history_start))  # pruned messages do not count
 
     async def _update_queued(self, names: list[str], budget: Budget) -> None:
@@ -168,5 +173,6 @@ async def id_bytes(store: MvccStore, prefix: bytes, budget: Budget) -> int:
     size = 0
     async for rows in walk(store.scan, *schema.latest_rows(ids_prefix, schema.after(ids_prefix)), budget):
         # The keys of revoked leases keep their rows for a while, and do not count.
-        size += sum([stored_bytes(kv) for _, kv in rows if not hides(store.ended, kv)])
+        revoked_leases = store.ended
+        size += sum([stored_bytes(kv) for _, kv in rows if not hides(revoked_leases, kv)])
     return size

@@ -19,7 +19,7 @@ from kvstore.common.topics import split_key
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.latest import hides
-from kvstore.mvcc.live import KEY_BYTES
+from kvstore.mvcc.live import KEY_BYTES as KEY_OVERHEAD_BYTES
 from kvstore.mvcc.walk import walk
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
@@ -34,7 +34,7 @@ AGE_BITS: Final = 8  # ages are rounded to this many significant bits, to keep t
 # If a topic has this many keys, `delete_all` finds them through the recent events instead of scanning all keys.
 MANY_KEYS: Final = 256
 # After a search that finds little to delete, the next search waits for this many times the duration of that search.
-REST: Final = 10
+SEARCH_PAUSE_FACTOR: Final = 10
 
 
 class _Key(NamedTuple):
@@ -46,7 +46,7 @@ class _Key(NamedTuple):
 
 @final
 class TopicKeys:
-    """The topic keys that have not changed since a revision, by default the current one."""
+    """The topic keys that were last written at or before a revision, by default the current one."""
 
     def __init__(self, replica: Replica, *, prefix: bytes = TOPIC_KEYS, revision: int | None = None) -> None:
         self._replica = replica
@@ -60,29 +60,34 @@ class TopicKeys:
             self._bytes_by_age[topic_key.age] += topic_key.size
         return self._bytes_by_age.total()
 
-    async def delete_all(self, since: int) -> None:
-        """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
+    async def delete_all(self, min_revision: int) -> None:
+        """Delete all these keys. None is older than `min_revision`, which is 0 if that is unknown. Raises KvError."""
         rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
         has_many = len(self._replica.store.scan(*rows).keys(MANY_KEYS)) == MANY_KEYS
-        if since and has_many:
-            await self._delete_each(self._keys_from_events(since))
+        if min_revision and has_many:
+            await self._delete_each(self._keys_from_events(min_revision))
         else:
             await self._delete_each(self._keys())
 
     async def delete_oldest(self, size: int) -> int:
-        """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""
-        to_delete_by_age: Counter[int] = Counter()
+        """Delete about `size` bytes, and return the number of keys proposed. Call `measure` first. Raises KvError."""
+        return await self._delete_each(self._oldest_keys(size))
+
+    async def _oldest_keys(self, size: int) -> AsyncGenerator[_Key, None]:
+        bytes_left_by_age = self._bytes_to_delete_by_age(size)
+        async for topic_key in self._keys():
+            if bytes_left_by_age[topic_key.age] > 0:
+                bytes_left_by_age[topic_key.age] -= topic_key.size
+                yield topic_key
+
+    def _bytes_to_delete_by_age(self, size: int) -> Counter[int]:
+        """Divide `size` among the ages, beginning with the oldest."""
+        shares: Counter[int] = Counter()
+        bytes_left = size
         for age in sorted(self._bytes_by_age, reverse=True):
-            to_delete_by_age[age] = min(self._bytes_by_age[age], size)
-            size -= to_delete_by_age[age]
-
-        async def oldest() -> AsyncGenerator[_Key, None]:
-            async for topic_key in self._keys():
-                if to_delete_by_age[topic_key.age] > 0:
-                    to_delete_by_age[topic_key.age] -= topic_key.size
-                    yield topic_key
-
-        return await self._delete_each(oldest())
+            shares[age] = min(self._bytes_by_age[age], bytes_left)
+            bytes_left -= shares[age]
+        return shares
 
     async def _delete_each(self, keys: AsyncGenerator[_Key, None]) -> int:
         """Delete the keys in batches, and return how many were proposed."""
@@ -107,19 +112,20 @@ class TopicKeys:
         first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
         async for rows in walk(store.scan, first, end, budget):
             values = [value for _, value in rows]
-            if store.ended:  # the keys of revoked leases keep their rows for a while
-                values = [value for value in values if not hides(store.ended, value)]
+            revoked_leases = store.ended
+            if revoked_leases:  # their keys are gone for readers, but keep their rows for a while
+                values = [value for value in values if not hides(revoked_leases, value)]
             for value in values:
                 kv = KeyValue.FromString(value)
                 if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
                     age = _rounded(self._revision - kv.mod_revision)
-                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES)
+                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_OVERHEAD_BYTES)
 
-    async def _keys_from_events(self, since: int) -> AsyncGenerator[_Key, None]:
-        """Find the keys through their events from revision `since` on. Pruning keeps each key's newest event."""
+    async def _keys_from_events(self, min_revision: int) -> AsyncGenerator[_Key, None]:
+        """Find the keys through their events from revision `min_revision` on. Pruning keeps each key's newest event."""
         store = self._replica.store
         budget = store.background_budget()
-        first = schema.event_from(since)
+        first = schema.event_from(min_revision)
         end = schema.event_from(self._revision + 1)
         async for rows in walk(store.scan, first, end, budget):
             for row, event in rows:
@@ -131,7 +137,8 @@ class TopicKeys:
                 revision, _ = schema.split_event(row)
                 value = store.get_latest(key)
                 if value and KeyValue.FromString(value).mod_revision == revision:
-                    yield _Key(key, revision, age=0, size=len(value) + KEY_BYTES)  # `delete_all` ignores the age
+                    size = len(value) + KEY_OVERHEAD_BYTES
+                    yield _Key(key, revision, age=0, size=size)  # `delete_all` ignores the age
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
@@ -142,6 +149,7 @@ class TopicKeys:
                 key=topic_key.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=topic_key.revision
             )
             nested.success.add().request_delete_range.key = topic_key.key
+        # The user MEMBER with the request id RECLAIM is the special author whose deletions subscriptions skip.
         await self._replica.propose_one(Op.TXN, request.SerializeToString(), MEMBER.user, MEMBER.revision, RECLAIM)
 
 
@@ -153,16 +161,18 @@ class TopicKeyReclaimer:
         self._replica = replica
         self._search_at = 0.0  # no search begins before this monotonic time
 
-    async def reclaim(self, needed: int, kept: int) -> bool:
-        """Delete `needed` bytes of topic keys, but leave `kept`. Returns whether it deleted any. Raises KvError."""
+    async def reclaim(self, bytes_to_free: int, bytes_to_keep: int) -> bool:
+        """Delete the oldest topic keys, and return whether any were deleted. Raises KvError."""
         start = self._replica.now()
-        if not needed or start < self._search_at:
+        if not bytes_to_free or start < self._search_at:
             return False
 
         keys = TopicKeys(self._replica)
-        size = min(needed, await keys.measure() - kept)
-        if size < kept:  # the search has found little, so do not repeat it soon
-            self._search_at = self._replica.now() + REST * (self._replica.now() - start)
+        deletable_bytes = await keys.measure() - bytes_to_keep
+        size = min(bytes_to_free, deletable_bytes)
+        # `bytes_to_keep` is the size that is not worth reclaiming. A search that yields less is not repeated soon.
+        if size < bytes_to_keep:
+            self._search_at = self._replica.now() + SEARCH_PAUSE_FACTOR * (self._replica.now() - start)
         if size <= 0:
             return False
 

@@ -1,9 +1,12 @@
 """Enforces the limits of topics: the leader moves the start of a topic past its oldest messages.
 
-    delete the keys that have only such messages --> record the subscriptions' gaps --> move the start
+A topic is a key prefix, its messages are the puts under it, and its *start* is the revision of its first message.
 
-A new leader can repeat each step. The start applies at once to the readers of that one topic (`Horizon.topics`). The
-messages leave the disk after a compaction, once no subscription to several topics needs them (dropped_messages.py).
+1. Delete the keys whose newest message is before the new start.
+2. Record a *gap* for each subscription that loses unread messages, so that its consumer is told.
+3. Move the start (`Horizon.topics`).
+
+A new leader can repeat each step. The dropped messages leave the disk later (dropped_messages.py).
 """
 
 from collections.abc import Sequence
@@ -70,7 +73,7 @@ class TopicLimiter:
 
         starts: dict[bytes, int] = {}  # by a topic's prefix: its new first revision
         for prefix, limit in limits_by_prefix.items():
-            start = self._choose_start(prefix, limit)
+            start = self._sample_and_choose_start(prefix, limit)
             is_still_set = limit in self._replica.store.history.topics  # the limit may have changed during an `await`
             if is_still_set and self._frees_space(prefix, start):
                 await self._delete_old_keys(prefix, start)
@@ -88,8 +91,10 @@ class TopicLimiter:
         self._ages = {name: self._ages.get(name, _RevisionAges()) for name in names}
 
     async def _delete_old_keys(self, prefix: bytes, start: int) -> None:
-        keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
-        await keys.delete_all(since=self._replica.store.horizon.topics.get(prefix, _KEEP_ALL))
+        last_dropped = start - 1
+        keys = TopicKeys(self._replica, prefix=prefix, revision=last_dropped)
+        old_start = self._replica.store.horizon.topics.get(prefix, _KEEP_ALL)
+        await keys.delete_all(old_start)  # the keys before the old start were deleted when it was set
 
     async def _move_starts(self, starts: dict[bytes, int]) -> None:
         new_horizon = Horizon(topics=starts)
@@ -101,12 +106,13 @@ class TopicLimiter:
     def _frees_space(self, prefix: bytes, start: int) -> bool:
         """Whether moving the topic's start to this revision would drop anything."""
         series = self._tally.of_topic(prefix)
+        # This includes the pruning of the whole history, which may be ahead of the topic's own start.
         current_start = self._replica.store.horizon.highest(prefix, schema.after(prefix))
         # A deleted key's last value is pruned only after the topic's start has moved past the deletion.
         passes_deletion = current_start < series.last_deletion < start
         return passes_deletion or series.has_before(schema.event_from(start))
 
-    def _choose_start(self, prefix: bytes, limit: TopicLimits) -> int:
+    def _sample_and_choose_start(self, prefix: bytes, limit: TopicLimits) -> int:
         """Return the revision at which the topic should begin, by the strictest of its limits."""
         by_size = self._tally.of_topic(prefix).first_to_keep(limit.max_messages, limit.max_bytes)
         if not limit.max_age_ms:
@@ -124,7 +130,8 @@ class TopicLimiter:
         newest_expired = newest_at(store, cutoff_time)
         written_at = time_of(store, newest_expired)
         has_time = written_at > 0  # changes restored from a snapshot file have none
-        return newest_expired + 1 if has_time and written_at <= cutoff_time else _KEEP_ALL
+        is_expired = written_at <= cutoff_time  # if none is that old, `newest_at` has returned the oldest revision
+        return newest_expired + 1 if has_time and is_expired else _KEEP_ALL
 
     def _advance_samples(self, ages: _RevisionAges, max_age: int, cutoff_time: int) -> int:
         """Take a new sample, drop the expired ones, and return the first revision after those."""

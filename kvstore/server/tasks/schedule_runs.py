@@ -13,7 +13,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.pb.tasks_pb2 import TasksDue
+from kvstore.pb.tasks_pb2 import TaskSchedule, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.space.demand import task_bytes
 from kvstore.server.tasks.cron import EVERY_MS_MIN, next_time, too_long
@@ -49,43 +49,51 @@ class ScheduleRuns:
         """Add a schedule's timer and its next run time. Return False if it must wait for another proposal."""
         due = self._due
         must_skip_run = not self._reserve_room(name)
-        # A proposal has one flag, `is_full`, so it either runs or skips all of its schedules.
+        # `is_full` says that the store is full. A proposal has one such flag, so it runs or skips all of its schedules.
+        proposal_skips_runs = due.is_full
         has_schedules = bool(due.next)
-        if has_schedules and must_skip_run != due.is_full:
+        if has_schedules and must_skip_run != proposal_skips_runs:
             return False
         due.is_full = must_skip_run
         due.timers.append(timer)
-        due.next[name] = self._next_run_time(name, self._now_ms)
+        due.next[name] = self._next_run_time(name)
         return True
 
     def _reserve_room(self, name: str) -> bool:
         """Reserve the size of a schedule's task. Return False if the store has no room for it."""
         store = self._replica.store
         schedule = read_schedule(TaskRows(store), name)
-        if schedule is None or store.feature_level < schema.LEVEL_DELIVERY:
-            return True
+        if schedule is None:
+            return True  # a deleted schedule creates no task
+        if store.feature_level < schema.LEVEL_DELIVERY:
+            return True  # older levels cannot skip a run for lack of room
         size = task_bytes(schedule.task)
         if AlarmType.NOSPACE in raised(store) or not self._has_room(schedule.task.queue, size, self._reserved_bytes):
             return False
         self._reserved_bytes += size
         return True
 
-    def _next_run_time(self, name: str, now_ms: int) -> int:
+    def _next_run_time(self, name: str) -> int:
         """Return the schedule's next run time after the run that is due, or NO_NEXT_RUN."""
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
             return NO_NEXT_RUN  # the applier will also find that the schedule is gone
         try:
-            offset_ms = read_offset(self._replica.store) // MILLISECOND
-            is_late = now_ms - schedule.next_ms >= EVERY_MS_MIN
-            if is_late and next_time(schedule, schedule.next_ms, offset_ms) <= now_ms:
+            correction_ms = read_offset(self._replica.store) // MILLISECOND  # how far the clock was set back
+            if self._has_missed_several_runs(schedule, correction_ms):
                 log.info("a schedule has missed several runs, and makes up for one", schedule=name)
-            return next_time(schedule, now_ms, offset_ms)
+            return next_time(schedule, self._now_ms, correction_ms)
         except KvError as error:
             log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
             # Postpone the run, since the next leader may know a time zone that this member lacks. If the schedule's
             # text is too long, it gets no next run instead, since no member will parse it.
-            return NO_NEXT_RUN if too_long(schedule) else now_ms + POSTPONED_MS
+            return NO_NEXT_RUN if too_long(schedule) else self._now_ms + POSTPONED_MS
+
+    def _has_missed_several_runs(self, schedule: TaskSchedule, correction_ms: int) -> bool:
+        if self._now_ms - schedule.next_ms < EVERY_MS_MIN:
+            return False  # no schedule has a shorter interval, so the second run need not be computed
+        second_run_ms = next_time(schedule, schedule.next_ms, correction_ms)
+        return second_run_ms <= self._now_ms
 
 
 @final

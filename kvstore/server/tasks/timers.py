@@ -38,6 +38,8 @@ REPORT_SECONDS: Final = 5.0  # after an outage, how long workers get to report b
 
 log = structlog.get_logger(__name__)
 
+_Timer = tuple[bytes, bytes]  # the key and the value of its row
+
 
 @final
 class _RunTimeouts:
@@ -78,7 +80,10 @@ class TaskClock:
         knows_time: Callable[[], bool] = lambda: True,
         has_room: HasRoom = lambda *_: True,
     ) -> None:
-        """`knows_time` returns whether this leader has learned the cluster's time. Until then, nothing is due."""
+        """`knows_time` returns whether this leader has learned the cluster's time. Until then, nothing is due.
+
+        `has_room` returns whether the store has room for a schedule's task. If not, the schedule skips that run.
+        """
         self._has_room = has_room
         self._replica = replica
         self._knows_time = knows_time
@@ -101,9 +106,9 @@ class TaskClock:
             return
 
         try:
-            self._skipped_runs.report()
+            self._skipped_runs.report()  # logs the schedules whose runs in the previous proposal were skipped
             due, has_more = self._collect_due(self._replica.log_time())
-            self._skipped_runs.before_proposal(due.next)
+            self._skipped_runs.before_proposal(due.next)  # `next` has the due schedules' next run times, by name
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
             self._pause_after_failure()
@@ -124,31 +129,33 @@ class TaskClock:
         timers = self._scan_due_timers(now)
         due = TasksDue(tokens=self._run_timeouts.poll(ledger, now), queues=ledger.unblocked_queues(now))
         self._add_timers(due, timers, now)
-        has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
-        return due, has_more
+        was_scan_cut_off = len(timers) == TIMERS_MAX
+        were_some_left_out = len(due.timers) < len(timers)
+        return due, was_scan_cut_off or were_some_left_out
 
-    def _add_timers(self, due: TasksDue, timers: list[tuple[bytes, bytes]], now: int) -> None:
-        """Add the timers in order, until a schedule does not fit or the time for schedules is spent."""
+    def _add_timers(self, due: TasksDue, timers: list[_Timer], now: int) -> None:
+        """Add the timers to `due.timers` in order, until a schedule does not fit or the time for schedules is spent."""
         rows = TaskRows(self._replica.store)
         runs = ScheduleRuns(self._replica, self._has_room, due, now)
         deadline = self._replica.now() + SCHEDULE_BUDGET_SECONDS
-        for timer, value in timers:
+        for key, value in timers:
             if value.startswith(schedules.TIMER):
-                was_added = runs.try_add(timer, name=value.removeprefix(schedules.TIMER).decode())
+                schedule_name = value.removeprefix(schedules.TIMER).decode()
+                was_added = runs.try_add(key, schedule_name)  # appends to `due.timers` and `due.next`
                 if not was_added or self._replica.now() >= deadline:
                     return
             else:
-                due.timers.append(timer)
-                self._log_if_dead_letter(rows, timer, value)
+                due.timers.append(key)
+                self._log_if_dead_letter(rows, key, value)
 
-    def _log_if_dead_letter(self, rows: TaskRows, timer: bytes, value: bytes) -> None:
-        if self._replica.now() >= self._log_dead_letters_at and deletes_dead_letter(rows, timer, value):
+    def _log_if_dead_letter(self, rows: TaskRows, key: bytes, value: bytes) -> None:
+        if self._replica.now() >= self._log_dead_letters_at and deletes_dead_letter(rows, key, value):
             self._log_dead_letters_at = self._replica.now() + LOG_SECONDS
             # The first byte of the value is the timer's kind.
             task_id = value[1:].decode()
             log.info("deleting dead letters whose time to be kept has ended", first=task_id)
 
-    def _scan_due_timers(self, now: int) -> list[tuple[bytes, bytes]]:
+    def _scan_due_timers(self, now: int) -> list[_Timer]:
         """Return the key and the value of the timers that are due, and note where the next scan can begin."""
         tasks = self._tasks
         end = timers_until(now)
@@ -158,7 +165,8 @@ class TaskClock:
         rows = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
         timers = [(row.removeprefix(schema.TASK), value) for row, value in rows]
         if timers:
-            tasks.timers_from, _ = timers[0]
+            first_key, _ = timers[0]
+            tasks.timers_from = first_key  # if the proposal fails, the next scan must find these timers again
         else:
             tasks.timers_from = end
         return timers

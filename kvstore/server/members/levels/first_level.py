@@ -26,6 +26,11 @@ RETRY_SECONDS: Final = 0.05
 WAIT_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
 
 _NO_LEVEL: Final = 0  # the level of a cluster whose log has never set one
+_KEEP_LEVEL: Final = _NO_LEVEL  # as a decision: propose no level, so that the store keeps the one it has
+
+# The results of `poll_request` other than a request.
+_WAIT: Final = None
+_NO_REQUEST: Final = b""
 
 
 @final
@@ -39,27 +44,30 @@ class FirstLevel:
         self._level: int | None = None  # the decision of that term, once it is made
 
     def poll_request(self) -> bytes | None:
-        """Return the encoded FeatureLevel request to prepend to the leader's next entry, or b"" if it needs none.
+        """Return the encoded FeatureLevel request to prepend to the leader's next entry, or _NO_REQUEST.
 
-        Returns None while the entry must wait for the decision. The first call in a term starts that in the background.
+        Returns _WAIT until the decision is made. The first call in a term starts that in the background.
         """
         store = self._replica.store
         term = self._replica.node.term
         has_applied_requests = bool(store.seen)
         if has_applied_requests:
-            return b""  # the cluster is not new
+            return _NO_REQUEST  # the cluster is not new
         if store.applied_term != term:
-            return None  # the log may hold requests of an earlier leader that are not applied yet
+            return _WAIT  # the log may hold requests of an earlier leader that are not applied yet
         if self._term != term:
-            self._term = term
-            self._level = None
-            self._background.start(self._decide(term))
+            self._start_deciding(term)
 
         if self._level is None:
-            return None
-        if self._level == _NO_LEVEL:
-            return b""
+            return _WAIT
+        if self._level == _KEEP_LEVEL:
+            return _NO_REQUEST
         return FeatureLevel(level=self._level).SerializeToString()
+
+    def _start_deciding(self, term: int) -> None:
+        self._term = term
+        self._level = None
+        self._background.start(self._decide(term))
 
     async def _decide(self, term: int) -> None:
         """Decide the feature level of a new cluster.
@@ -78,7 +86,8 @@ class FirstLevel:
             level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
             # A missing response could only lower the level, and nothing is lower than _NO_LEVEL.
             is_decided = level == _NO_LEVEL or self._may_decide_without(missing, deadline)
-            if is_decided and self._term == term:
+            is_superseded = self._term != term  # a later term's decision may have begun during the query
+            if is_decided and not is_superseded:
                 self._set_level(level, views)
                 return
             await asyncio.sleep(RETRY_SECONDS)
@@ -95,7 +104,8 @@ class FirstLevel:
         is_held = replica.config.hold_feature_level or any(view.held_level for view in views.values())
         is_restored = replica.store.feature_level > _NO_LEVEL
         if is_held and is_restored:
-            level = _NO_LEVEL  # the cluster keeps the level of its backup
+            # --hold-feature-level keeps the backup's level, to allow a rollback. A new cluster has no level to keep.
+            level = _KEEP_LEVEL
 
         older = [self._peers.name_of(member) for member, view in views.items() if not supports_newest_level(view)]
         if older:
